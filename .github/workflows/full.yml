@@ -32,7 +32,7 @@ jobs:
     timeout-minutes: 330
     # With CI=true no test is skipped, so the checks need Debian's packages, root and namespaces.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --init --privileged
     steps:
       - uses: actions/checkout@v4

@@ -14,7 +14,7 @@ jobs:
     timeout-minutes: 180
     # The release files are installed and tried as root, in namespaces of their own.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --init --privileged
     steps:
       - uses: actions/checkout@v4

@@ -174,7 +174,7 @@ pub fn check_format(name: &str, found: u8, supported: u8) -> io::Result<()> {
 
 /// Encodes `value` with postcard.
 pub fn to_bytes<T: Serialize>(value: &T) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("the type is serializable")
+    postcard::to_vec(value).expect("the type is serializable")
 }
 
 /// Decodes one postcard value.

@@ -1,6 +1,7 @@
 //! Digests of the state.
 
 use alloc::vec::Vec;
+use core::convert::Infallible;
 use forge_event::Digest;
 use postcard::ser_flavors::Flavor;
 use serde::Serialize;
@@ -38,12 +39,14 @@ const BUFFER_BYTES: usize = 4096;
 
 impl Flavor for BufferedHasher {
     type Output = Digest;
+    type PushError = Infallible;
+    type FinalizeError = Infallible;
 
-    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+    fn try_push(&mut self, byte: u8) -> Result<(), Infallible> {
         self.try_extend(&[byte])
     }
 
-    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+    fn try_extend(&mut self, bytes: &[u8]) -> Result<(), Infallible> {
         self.buffer.extend_from_slice(bytes);
         if self.buffer.len() >= BUFFER_BYTES {
             self.hasher.update(&self.buffer);
@@ -52,7 +55,7 @@ impl Flavor for BufferedHasher {
         Ok(())
     }
 
-    fn finalize(mut self) -> postcard::Result<Digest> {
+    fn finalize(mut self) -> Result<Digest, Infallible> {
         self.hasher.update(&self.buffer);
         Ok(Digest(*self.hasher.finalize().as_bytes()))
     }

@@ -279,7 +279,7 @@ impl Pauses {
 
 /// Writes in a loop, sending each request to all nodes concurrently as the CLI does.
 async fn write(cluster: Cluster, oracle: Oracle, pauses: Arc<Mutex<Pauses>>) {
-    for number in 0u64.. {
+    for number in 0..=u64::MAX {
         let what = format!("write {number}");
         let begun = Instant::now();
         while let Err(()) = write_once(&cluster, &oracle, &what).await {

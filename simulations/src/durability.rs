@@ -75,7 +75,7 @@ pub async fn run(plan: &Plan, network: Network, oracle: &Oracle, trace: &Trace) 
 }
 
 async fn upload(cluster: Cluster, mut rng: SimRng, acknowledged: Arc<Mutex<Vec<Bytes>>>) {
-    for count in 0.. {
+    for count in 0..=u64::MAX {
         let bytes_max = if rng.chance(30) { 3 * BLOCK_BYTES } else { 200 };
         let mut contents = vec![0; rng.between(16, bytes_max) as usize];
         rng.fill(&mut contents);

@@ -219,7 +219,7 @@ fn spawn_clients(plan: &Plan, surroundings: (&Cluster, &Network, &Oracle, &Trace
 
 /// Checks the nodes' archives and blob files periodically, until the task is aborted.
 async fn watch_storage(injector: FaultInjector) {
-    for poll in 1u64.. {
+    for poll in 1..=u64::MAX {
         tokio::time::sleep(POLL_INTERVAL).await;
         injector.check_archives();
         if poll.is_multiple_of(POLLS_PER_LISTING) {

@@ -7,7 +7,7 @@ use forge_api::readable::credits;
 use forge_charts::time_series::Lines;
 use forge_charts::{percent, plot};
 use forge_spec::results::report::{Chart, Table};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 pub use forge_charts::Scale;
 
@@ -21,7 +21,7 @@ pub const DAYS: usize = 30;
 const DAY_MS: u64 = 86_400_000;
 
 /// Renders a chart with its title, and a collapsible table of its data below it. `is_open` expands the table.
-pub fn chart(title: &str, chart: &Chart, data: &Table, is_open: bool) -> Markup {
+pub fn chart(title: &str, chart: &Chart, data: &Table, is_open: bool) -> Html {
     html! {
         figure {
             figcaption { h2 { (title) } (chart.notes.join(" · ")) }
@@ -32,7 +32,7 @@ pub fn chart(title: &str, chart: &Chart, data: &Table, is_open: bool) -> Markup 
 }
 
 /// Renders line charts that share their x axis, with a collapsible table of their data below them.
-pub fn lines(title: &str, lines: &Lines) -> Markup {
+pub fn lines(title: &str, lines: &Lines) -> Html {
     html! {
         figure {
             figcaption { h2 { (title) } (lines.notes.join(" · ")) }
@@ -42,12 +42,12 @@ pub fn lines(title: &str, lines: &Lines) -> Markup {
     }
 }
 
-fn data_table(data: &Table, is_open: bool) -> Markup {
+fn data_table(data: &Table, is_open: bool) -> Html {
     html! { details class="chart-data" open[is_open] { summary { "Data table" } (table(data)) } }
 }
 
 /// A bar chart of one value per minute, the most recent last.
-pub fn time_series(title: &str, note: String, values: &[f64], data: &Table) -> Markup {
+pub fn time_series(title: &str, note: String, values: &[f64], data: &Table) -> Html {
     let mut bars = Vec::new();
     let mut newest_first = values.iter().rev();
     for minutes_ago in 0..values.len().max(MINUTES_MIN) {
@@ -60,7 +60,7 @@ pub fn time_series(title: &str, note: String, values: &[f64], data: &Table) -> M
 }
 
 /// A bar chart of credits on each of the last [`DAYS`] days. `amounts` pairs a date in UTC with its credits.
-pub fn daily_credits<'a>(title: &str, clock: &Clock, amounts: impl Iterator<Item = (&'a str, &'a str)>) -> Markup {
+pub fn daily_credits<'a>(title: &str, clock: &Clock, amounts: impl Iterator<Item = (&'a str, &'a str)>) -> Html {
     // A bar is `[from, to, height]`, and is centred on its day. Days without an amount keep an empty one.
     let mut bars = Vec::from_iter((0..DAYS).map(|days_ago| [-0.5 - days_ago as f64, 0.5 - days_ago as f64, 0.0]));
     let mut data = Table { columns: vec!["Day", "Credits"], ..Table::default() };
@@ -78,7 +78,7 @@ pub fn daily_credits<'a>(title: &str, clock: &Clock, amounts: impl Iterator<Item
 }
 
 /// Renders a chart's data as an HTML table. If the rows have bars, these are scaled relative to the longest bar.
-pub fn table(table: &Table) -> Markup {
+pub fn table(table: &Table) -> Html {
     // Starting above zero avoids a division by zero.
     let longest = table.bars.iter().copied().fold(f64::MIN_POSITIVE, f64::max);
     html! {
@@ -116,7 +116,7 @@ pub struct Segment {
 }
 
 /// One row of a Gantt chart.
-pub fn lane(segments: &[Segment]) -> Markup {
+pub fn lane(segments: &[Segment]) -> Html {
     html! {
         svg class="lane" viewBox="0 0 1000 14" preserveAspectRatio="none" aria-hidden="true" {
             @for Segment { name, class, start, end } in segments {
@@ -132,7 +132,7 @@ pub fn lane(segments: &[Segment]) -> Markup {
 }
 
 /// A line from the first to the last of three quantiles, with dots at the first two.
-pub fn whisker(scale: &Scale, values: &[f64; 3]) -> Markup {
+pub fn whisker(scale: &Scale, values: &[f64; 3]) -> Html {
     let [first, second, last] = values.map(|value| percent(scale.share(value)));
     html! {
         svg class="whisker" aria-hidden="true" {
@@ -144,7 +144,7 @@ pub fn whisker(scale: &Scale, values: &[f64; 3]) -> Markup {
 }
 
 /// A horizontal bar that fills `share` of its container.
-pub fn bar(class: &str, share: f64) -> Markup {
+pub fn bar(class: &str, share: f64) -> Html {
     html! {
         svg class="bar" aria-hidden="true" {
             rect class=(class) width=(percent(share)) height="100%" {}

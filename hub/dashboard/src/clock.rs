@@ -5,7 +5,7 @@ use forge_event::Timestamp;
 use jiff::civil::{DateTime, Time};
 use jiff::tz::TimeZone;
 use jiff::{ToSpan, ZonedDateTime};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 /// The viewer's time zone, and the time that the page treats as now.
 pub struct Clock {
@@ -36,12 +36,12 @@ impl Clock {
     }
 
     /// Renders an RFC 3339 timestamp to the minute, with the date unless it is today.
-    pub fn minutes(&self, time: &str) -> Markup {
+    pub fn minutes(&self, time: &str) -> Html {
         self.render(time, "%H:%M")
     }
 
     /// Like [`Clock::minutes`], but to the second.
-    pub fn seconds(&self, time: &str) -> Markup {
+    pub fn seconds(&self, time: &str) -> Html {
         self.render(time, "%H:%M:%S")
     }
 
@@ -82,7 +82,7 @@ impl Clock {
     }
 
     /// Renders an RFC 3339 timestamp, omitting today's date and the current year. Invalid input is shown as it is.
-    fn render(&self, time: &str, time_format: &str) -> Markup {
+    fn render(&self, time: &str, time_format: &str) -> Html {
         let parsed = text::time(time).ok().and_then(|time| self.local(time));
         let (Some(then), Some(now)) = (parsed, self.local(self.now)) else {
             return html! { (time) };

@@ -4,7 +4,7 @@ use crate::session::Session;
 use forge_api::job::Job;
 use forge_api::readable::{about, counted, grouped};
 use forge_event::Permission;
-use maud::{Markup, Render, html};
+use maud::{Html, ToHtml, html};
 
 pub use forge_api::readable::capitalize;
 
@@ -12,7 +12,7 @@ pub use forge_api::readable::capitalize;
 pub const MISSING: &str = "–";
 
 /// Renders a state or trust level as a badge. `name` is its name in the REST API, which is also the label.
-pub fn status(name: &str) -> Markup {
+pub fn status(name: &str) -> Html {
     let class = match name {
         "succeeded" | "completed" | "accepted" | "trusted" | "healthy" | "active" => "ok",
         "running" | "fetching" | "building" | "delivering" | "verifying" | "reducing" | "busy" => "active",
@@ -37,13 +37,13 @@ pub fn label(name: &str) -> String {
 }
 
 /// Renders a message from the API as a sentence: capitalized, with a final period.
-pub fn sentence(text: &str) -> Markup {
+pub fn sentence(text: &str) -> Html {
     let end = if text.is_empty() || text.ends_with(['.', '!', '?', ':', '`']) { "" } else { "." };
     inline_code(&(capitalize(text) + end))
 }
 
 /// Renders text in which backticks mark `code`.
-pub fn inline_code(text: &str) -> Markup {
+pub fn inline_code(text: &str) -> Html {
     html! {
         @for (index, part) in text.split('`').enumerate() { @if index % 2 == 1 { code { (part) } } @else { (part) } }
     }
@@ -56,7 +56,7 @@ pub fn name_of(job: &Job) -> &str {
 
 /// Renders a short summary of a job for a list. It shows the first of these that the job has: its error, its result,
 /// why it is waiting, or its progress.
-pub fn job_summary(job: &Job) -> Markup {
+pub fn job_summary(job: &Job) -> Html {
     html! {
         @if let Some(error) = &job.error {
             span class="clamp" title=(error.detail) { (sentence(&error.detail)) }
@@ -86,33 +86,33 @@ pub fn unit_of(job: &Job) -> &'static str {
     if job.tasks().is_some() { "task" } else { "shard" }
 }
 
-pub fn progress_bar(job: &Job) -> Markup {
+pub fn progress_bar(job: &Job) -> Html {
     percent_bar(job.progress.percent)
 }
 
-pub fn percent_bar(percent: u64) -> Markup {
+pub fn percent_bar(percent: u64) -> Html {
     html! { progress max="100" value=(percent) aria-label="Progress" { (percent) "%" } }
 }
 
 /// Labelled values, rendered as a two-column list.
 #[derive(Clone, Default)]
-pub struct Properties(Vec<(String, Markup)>);
+pub struct Properties(Vec<(String, Html)>);
 
 impl Properties {
     pub fn new() -> Properties {
         Properties::default()
     }
 
-    pub fn add(mut self, name: impl Into<String>, value: impl Render) -> Properties {
-        self.0.push((name.into(), value.render()));
+    pub fn add(mut self, name: impl Into<String>, value: impl ToHtml) -> Properties {
+        self.0.push((name.into(), value.to_html()));
         self
     }
 
-    pub fn add_if(self, condition: bool, name: &str, value: impl Render) -> Properties {
+    pub fn add_if(self, condition: bool, name: &str, value: impl ToHtml) -> Properties {
         if condition { self.add(name, value) } else { self }
     }
 
-    pub fn add_if_some(self, name: &str, value: Option<impl Render>) -> Properties {
+    pub fn add_if_some(self, name: &str, value: Option<impl ToHtml>) -> Properties {
         match value {
             Some(value) => self.add(name, value),
             None => self,
@@ -124,12 +124,12 @@ impl Properties {
     }
 
     /// Renders the list as a section with a heading.
-    pub fn section(&self, id: &str, heading: &str) -> Markup {
+    pub fn section(&self, id: &str, heading: &str) -> Html {
         html! { section id=(id) { h2 { (heading) } (self) } }
     }
 
     /// Renders the values as a row of stat tiles, each below its label.
-    pub fn stats(&self) -> Markup {
+    pub fn stats(&self) -> Html {
         html! {
             dl class="stats" {
                 @for (name, value) in &self.0 { div { dt { (name) } dd { (value) } } }
@@ -138,22 +138,22 @@ impl Properties {
     }
 }
 
-impl Render for Properties {
-    fn render(&self) -> Markup {
-        html! {
+impl ToHtml for Properties {
+    fn append_html_to(&self, output: &mut maud::Output) {
+        output.push(html! {
             dl class="properties" {
                 @for (name, value) in &self.0 { dt { (name) } dd { (value) } }
             }
-        }
+        });
     }
 }
 
-pub fn link(url: &str, text: impl Render) -> Markup {
+pub fn link(url: &str, text: impl ToHtml) -> Html {
     html! { a href=(url) { (text) } }
 }
 
 /// Renders the ID of a job, agent or provider, linked to its page if the user may open it.
-pub fn id_link(session: &Session, id: &str) -> Markup {
+pub fn id_link(session: &Session, id: &str) -> Html {
     let sees_agents = session.may(Permission::InspectAgents);
     let collection = match id.chars().next() {
         Some('j') => "jobs",
@@ -165,7 +165,7 @@ pub fn id_link(session: &Session, id: &str) -> Markup {
 }
 
 /// Renders the title of a page, with an optional line of details below it and actions beside it.
-pub fn page_header(title: &str, details: Option<Markup>, actions: Markup) -> Markup {
+pub fn page_header(title: &str, details: Option<Html>, actions: Html) -> Html {
     html! {
         div class="page-header" {
             div {
@@ -178,7 +178,7 @@ pub fn page_header(title: &str, details: Option<Markup>, actions: Markup) -> Mar
 }
 
 /// Renders a table. Each column is a label and a CSS class.
-pub fn table(columns: &[(&str, &str)], rows: impl IntoIterator<Item = Markup>) -> Markup {
+pub fn table(columns: &[(&str, &str)], rows: impl IntoIterator<Item = Html>) -> Html {
     html! {
         div class="scroll" {
             table {
@@ -190,7 +190,7 @@ pub fn table(columns: &[(&str, &str)], rows: impl IntoIterator<Item = Markup>) -
 }
 
 /// Renders the row count of a list, out of `total` if that is known, and a link to its next page.
-pub fn pagination(count: usize, total: Option<u64>, noun: &str, next_url: Option<String>) -> Markup {
+pub fn pagination(count: usize, total: Option<u64>, noun: &str, next_url: Option<String>) -> Html {
     let count = count as u64;
     html! {
         div class="row between" {
@@ -206,12 +206,12 @@ pub fn pagination(count: usize, total: Option<u64>, noun: &str, next_url: Option
     }
 }
 
-pub fn empty_state(heading: &str, content: Markup) -> Markup {
+pub fn empty_state(heading: &str, content: Html) -> Html {
     html! { div class="empty" { h2 { (heading) } (content) } }
 }
 
 /// Renders a button that opens a confirmation form, which posts to `action`.
-pub fn confirmation(button: &str, class: &str, action: &str, content: Markup) -> Markup {
+pub fn confirmation(button: &str, class: &str, action: &str, content: Html) -> Html {
     html! {
         details class="menu" {
             summary class={ "btn " (class) } { (button) "…" }

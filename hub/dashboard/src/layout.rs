@@ -4,11 +4,11 @@ use crate::assets;
 use crate::components::sentence;
 use crate::session::Session;
 use axum::http::StatusCode;
-use axum::response::{Html, IntoResponse, Response};
+use axum::response::{self, IntoResponse, Response};
 use forge_api::readable::grouped;
 use forge_api::{Code, Problem};
 use forge_event::Permission;
-use maud::{DOCTYPE, Markup, PreEscaped, html};
+use maud::{DOCTYPE, Html, html};
 
 /// Navigation tabs: path, label, and the permission that they need.
 const TABS: [(&str, &str, Permission); 6] = [
@@ -32,7 +32,7 @@ pub struct Page<'p> {
     pub command: &'p str,
     /// Whether the page subscribes to live updates.
     pub is_live: bool,
-    pub main: Markup,
+    pub main: Html,
 }
 
 /// Renders a page inside the layout.
@@ -96,7 +96,7 @@ pub fn page(session: &Session, page: Page<'_>) -> Response {
 }
 
 /// Wraps `body` in an HTML document that loads the dashboard's assets.
-fn document(title: &str, theme: Option<&str>, is_live: bool, body: Markup) -> Html<String> {
+fn document(title: &str, theme: Option<&str>, is_live: bool, body: Html) -> response::Html<String> {
     let page = html! {
         (DOCTYPE)
         html lang="en" data-theme=[theme] {
@@ -111,17 +111,17 @@ fn document(title: &str, theme: Option<&str>, is_live: bool, body: Markup) -> Ht
             body data-live[is_live] { (body) }
         }
     };
-    Html(page.into_string())
+    response::Html(page.into_string())
 }
 
-fn brand() -> Markup {
+fn brand() -> Html {
     html! {
-        a class="brand" href="/" { (PreEscaped(assets::LOGO)) "Forge Hub" }
+        a class="brand" href="/" { (Html::from_already_escaped_const(assets::LOGO)) "Forge Hub" }
     }
 }
 
 /// Renders the user menu: current API key, project switcher, theme and logout.
-fn menu(session: &Session) -> Markup {
+fn menu(session: &Session) -> Html {
     let Session { key, project, projects, path, .. } = session;
     let selected = project.as_ref().map(|project| &project.id);
     html! {
@@ -167,7 +167,7 @@ fn menu(session: &Session) -> Markup {
 }
 
 /// Renders a page that needs no session and has no navigation.
-pub fn standalone(title: &str, theme: Option<&str>, content: Markup) -> Response {
+pub fn standalone(title: &str, theme: Option<&str>, content: Html) -> Response {
     let body = html! {
         main class="standalone" {
             (brand())
@@ -223,5 +223,5 @@ pub fn client_redirect(path: &str) -> Response {
             }
         }
     };
-    Html(page.into_string()).into_response()
+    response::Html(page.into_string()).into_response()
 }

@@ -4,7 +4,7 @@ use crate::clock::Clock;
 use axum::http::Uri;
 use forge_api::readable::grouped;
 use forge_event::Timestamp;
-use maud::{Markup, PreEscaped, html};
+use maud::{Html, html};
 
 /// Step sizes offered in the banner, in milliseconds.
 const STEPS: [(&str, u64); 3] = [("1 h", 3_600_000), ("1 min", 60_000), ("1 s", 1000)];
@@ -54,7 +54,7 @@ pub fn at_creation(path: &str) -> Option<String> {
 
 impl PointInTime {
     /// Renders the banner, with links that step the page at `path` back and forth in time.
-    pub fn banner(&self, clock: &Clock, index: u64, path: &str, present: Timestamp) -> Markup {
+    pub fn banner(&self, clock: &Clock, index: u64, path: &str, present: Timestamp) -> Html {
         let step = |name: &str, time: u64| {
             html! {
                 a href=(with_at(path, Some(&Timestamp(time).to_string()))) { (name) }
@@ -87,10 +87,11 @@ impl PointInTime {
     }
 
     /// Adds the `at` parameter to every link and `GET` form of a page.
-    pub fn rewrite_links(&self, page: Markup) -> Markup {
+    pub fn rewrite_links(&self, page: Html) -> Html {
         let at = form_urlencoded::byte_serialize(self.at.as_bytes()).collect::<String>();
-        let mut output = String::with_capacity(page.0.len() * 9 / 8);
-        let mut rest = &*page.0;
+        let page = page.into_string();
+        let mut output = String::with_capacity(page.len() * 9 / 8);
+        let mut rest = page.as_str();
         // Text and attribute values are escaped, so a quote delimits an attribute and `>` ends a tag.
         while let Some(end) = rest.find(['"', '>']) {
             let (before, after) = rest.split_at(end + 1);
@@ -101,11 +102,11 @@ impl PointInTime {
                 output.push_str(&link_with_at(link, &at));
                 rest = after_link;
             } else if before.ends_with('>') && ends_with_get_form(&output) {
-                output.push_str(&html! { input type="hidden" name="at" value=(self.at); }.0);
+                output.push_str(&html! { input type="hidden" name="at" value=(self.at); }.into_string());
             }
         }
         output.push_str(rest);
-        PreEscaped(output)
+        Html::from_already_escaped(output)
     }
 }
 
@@ -152,7 +153,7 @@ mod tests {
             form action="/jobs" { input name="search"; }
             form method="post" action="/settings" {}
         };
-        let output = past.rewrite_links(page).0;
+        let output = past.rewrite_links(page).into_string();
         for expected in [
             "href=\"/jobs/j5?at=18311\"",
             "href=\"/log?type=job.*&amp;subject=j5&amp;at=18311#e7\"",

@@ -54,12 +54,12 @@ impl Trailer {
 
 /// Encodes the first frame of an archive file.
 pub fn encode_header(header: &Header) -> Vec<u8> {
-    codec::frame(HEADER_VERSION, &postcard::to_allocvec(header).expect("headers are serializable"))
+    codec::frame(HEADER_VERSION, &postcard::to_vec(header).expect("headers are serializable"))
 }
 
 /// Encodes the last frame of an archive file.
 pub fn encode_trailer(trailer: &Trailer) -> Vec<u8> {
-    codec::frame(TRAILER_VERSION, &postcard::to_allocvec(trailer).expect("trailers are serializable"))
+    codec::frame(TRAILER_VERSION, &postcard::to_vec(trailer).expect("trailers are serializable"))
 }
 
 /// Why an archive file cannot be read.

@@ -5,6 +5,7 @@ use crate::event::{Category, Event};
 use crate::limits::BATCH_BYTES_MAX;
 use crate::{CLUSTER_FORMAT, Head, RulesVersion, Timestamp, Version};
 use alloc::vec::Vec;
+use core::convert::Infallible;
 use core::ops::Range;
 
 /// Size of the frame header that precedes the payload.
@@ -241,7 +242,7 @@ fn lists_are_separate(batch: &EventBatch) -> bool {
 
 /// Returns the encoded size of a value in bytes.
 pub fn encoded_len<T: serde::Serialize>(value: &T) -> usize {
-    postcard::experimental::serialized_size(value).expect("events are serializable")
+    postcard::serialized_size(value).expect("events are serializable")
 }
 
 /// Appends the encoding of `value` to `bytes`.
@@ -259,15 +260,17 @@ struct AppendFlavor<'a>(&'a mut Vec<u8>);
 
 impl postcard::ser_flavors::Flavor for AppendFlavor<'_> {
     type Output = ();
+    type PushError = Infallible;
+    type FinalizeError = Infallible;
 
     #[inline]
-    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+    fn try_push(&mut self, byte: u8) -> Result<(), Infallible> {
         self.0.push(byte);
         Ok(())
     }
 
     #[inline]
-    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+    fn try_extend(&mut self, bytes: &[u8]) -> Result<(), Infallible> {
         // For a few bytes, such as a varint, pushing them one by one avoids the cost of a call to `memcpy`.
         if bytes.len() > VARINT_BYTES_MAX {
             self.0.extend_from_slice(bytes);
@@ -277,7 +280,7 @@ impl postcard::ser_flavors::Flavor for AppendFlavor<'_> {
         Ok(())
     }
 
-    fn finalize(self) -> postcard::Result<()> {
+    fn finalize(self) -> Result<(), Infallible> {
         Ok(())
     }
 }

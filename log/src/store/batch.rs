@@ -57,8 +57,7 @@ impl Batch {
 
     /// Appends the encoding of `step`.
     pub fn push(&mut self, step: &Step) {
-        let bytes = postcard::to_extend(step, std::mem::take(&mut self.0));
-        self.0 = bytes.expect("steps are serializable");
+        postcard::to_extend(step, &mut self.0).expect("steps are serializable");
     }
 
     /// Adds a record for a Raft entry, given as header and payload. `before` is the digest that chains the records so

@@ -25,5 +25,5 @@ pub use remedy::Remedy;
 
 /// Returns the digest of a small value's binary encoding.
 fn digest_of(value: &impl serde::Serialize) -> forge_event::Digest {
-    forge_event::Digest::of(&postcard::to_allocvec(value).expect("the value is serializable"))
+    forge_event::Digest::of(&postcard::to_vec(value).expect("the value is serializable"))
 }

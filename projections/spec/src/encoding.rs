@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 /// Returns the canonical postcard encoding of a value.
 pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
-    postcard::to_allocvec(value).expect("postcard can encode these types")
+    postcard::to_vec(value).expect("postcard can encode these types")
 }
 
 /// Decodes the output of [`encode`]. Returns `None` for anything else, including non-canonical encodings.
@@ -19,24 +19,31 @@ pub fn decode<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     is_canonical.then_some(value)
 }
 
+/// Encoding a decoded value again did not give the bytes that it was decoded from.
+#[derive(Debug, thiserror::Error)]
+#[error("the encoding is not canonical")]
+pub(crate) struct Mismatch;
+
 /// An output for the postcard serializer that stores nothing. It compares the encoding with these bytes, and fails if
 /// they differ.
 struct Expected<'a>(&'a [u8]);
 
 impl Flavor for Expected<'_> {
     type Output = ();
+    type PushError = Mismatch;
+    type FinalizeError = Mismatch;
 
-    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+    fn try_push(&mut self, byte: u8) -> Result<(), Mismatch> {
         self.try_extend(&[byte])
     }
 
-    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
-        self.0 = self.0.strip_prefix(bytes).ok_or(postcard::Error::SerdeSerCustom)?;
+    fn try_extend(&mut self, bytes: &[u8]) -> Result<(), Mismatch> {
+        self.0 = self.0.strip_prefix(bytes).ok_or(Mismatch)?;
         Ok(())
     }
 
-    fn finalize(self) -> postcard::Result<()> {
-        if self.0.is_empty() { Ok(()) } else { Err(postcard::Error::SerdeSerCustom) }
+    fn finalize(self) -> Result<(), Mismatch> {
+        if self.0.is_empty() { Ok(()) } else { Err(Mismatch) }
     }
 }
 

@@ -12,6 +12,7 @@
 //! otherwise rejects it, so that nothing is ignored. The structs within a record cannot change: files with a new
 //! property need a new variant of `Outputs` or `EntryKind`.
 
+use crate::encoding::Mismatch;
 use postcard::ser_flavors::Flavor;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
@@ -42,15 +43,17 @@ struct ZeroPadded<'a>(&'a [u8]);
 
 impl Flavor for ZeroPadded<'_> {
     type Output = ();
+    type PushError = Mismatch;
+    type FinalizeError = Mismatch;
 
-    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+    fn try_push(&mut self, byte: u8) -> Result<(), Mismatch> {
         let expected = self.0.split_off_first().copied().unwrap_or(0);
-        if byte == expected { Ok(()) } else { Err(postcard::Error::SerdeSerCustom) }
+        if byte == expected { Ok(()) } else { Err(Mismatch) }
     }
 
-    fn finalize(self) -> postcard::Result<()> {
+    fn finalize(self) -> Result<(), Mismatch> {
         let is_unset = self.0.len() <= UNKNOWN_FIELDS_MAX && self.0.iter().all(|byte| *byte == 0);
-        if is_unset { Ok(()) } else { Err(postcard::Error::SerdeSerCustom) }
+        if is_unset { Ok(()) } else { Err(Mismatch) }
     }
 }
 

@@ -22,7 +22,7 @@ fn only_unfinished_additions_are_limited_and_take_space() {
     };
     let job = JobId::from_event(hub.batch(vec![hub.api_fact(job)]).unwrap());
     hub.run_effect(job).unwrap();
-    let size = |hub: &Hub| postcard::to_allocvec(&hub.leader.world).expect("the state should serialize").len();
+    let size = |hub: &Hub| postcard::to_vec(&hub.leader.world).expect("the state should serialize").len();
     let before = size(&hub);
 
     for start in (1..=4096).step_by(512) {

@@ -88,7 +88,7 @@ pub async fn run(plan: &Plan, oracle: &Oracle, trace: &Trace) {
 
 /// Sends writes to random nodes, from the moment at which there is one.
 async fn keep_writing(hosts: Hosts, mut rng: SimRng, acknowledged: Arc<Mutex<Vec<String>>>) {
-    for number in 0.. {
+    for number in 0..=u64::MAX {
         sleep(rng.ms(20, 400)).await;
         let Some(hub) = hosts.hub(rng.below(hosts.count() as u64) as usize) else { continue };
         let reference = format!("write {number}");

@@ -29,7 +29,7 @@ impl RunningFile {
     pub(crate) fn open(folder: &Path) -> (RunningFile, Vec<LeaseId>) {
         let path = folder.join(NAME);
         let bytes = fs::read(&path).unwrap_or_default();
-        let mut crashed: Vec<LeaseId> = bytes.chunks_exact(RECORD_BYTES).filter_map(decode).collect();
+        let mut crashed: Vec<LeaseId> = bytes.as_chunks().0.iter().filter_map(decode).collect();
         crashed.sort_unstable();
         crashed.dedup();
         crashed.truncate(forge_event::limits::CRASHED_SHARDS_MAX);
@@ -93,7 +93,7 @@ impl RunningFile {
 }
 
 /// Returns the lease in a record, or `None` if the record is unused.
-fn decode(record: &[u8]) -> Option<LeaseId> {
+fn decode(record: &[u8; RECORD_BYTES]) -> Option<LeaseId> {
     let (job, rest) = record.split_first_chunk()?;
     let (shard, attempt) = rest.split_first_chunk()?;
     let attempt = u16::from_le_bytes(*attempt.first_chunk()?);

@@ -5,7 +5,7 @@ use crate::time_series::Lines;
 use crate::{COASTLINES, plot, px};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use forge_spec::results::report::Chart;
-use maud::{Markup, PreEscaped, html};
+use maud::{Html, html};
 
 /// The margin around the drawing. Like all lengths here, it is in pixels.
 const MARGIN: f64 = 20.0;
@@ -42,7 +42,7 @@ pub fn heatmaps(title: &str, Panels { panels, notes, warnings }: &Panels) -> Str
         panels.first().map_or((0.0, 0.0), |panel| (panel.width + MARGIN, panel.height() + MARGIN));
     let draw = |panel: &Panel| panel.svg(&format!("data:image/png;base64,{}", BASE64_STANDARD.encode(panel.png())), "");
     let content = html! {
-        @if panels.iter().any(|panel| panel.bounds.is_some()) { defs { (PreEscaped(COASTLINES)) } }
+        @if panels.iter().any(|panel| panel.bounds.is_some()) { defs { (Html::from_already_escaped_const(COASTLINES)) } }
         @for (index, panel) in panels.iter().enumerate() {
             @let x = (index % 2) as f64 * cell_width;
             @let y = (index / 2) as f64 * cell_height;
@@ -55,7 +55,7 @@ pub fn heatmaps(title: &str, Panels { panels, notes, warnings }: &Panels) -> Str
 }
 
 /// Wraps `content` of the given size in an SVG document, below the title and one line for each note.
-fn document(title: &str, notes: &[String], (width, height): (f64, f64), content: Markup) -> String {
+fn document(title: &str, notes: &[String], (width, height): (f64, f64), content: Html) -> String {
     let baseline = |line: usize| MARGIN + 12.0 + line as f64 * LINE_HEIGHT;
     let top = baseline(notes.len() + 1);
     let width = px(width + 2.0 * MARGIN);
@@ -64,7 +64,7 @@ fn document(title: &str, notes: &[String], (width, height): (f64, f64), content:
         svg xmlns="http://www.w3.org/2000/svg" width=(width) height=(height) viewBox={ "0 0 " (width) " " (height) }
             font-family="system-ui, sans-serif" font-size="12"
         {
-            style { (PreEscaped(include_str!("../assets/file.css"))) }
+            style { (Html::from_already_escaped_const(include_str!("../assets/file.css"))) }
             rect width="100%" height="100%" fill="#fff" {}
             text class="title" x=(MARGIN) y=(baseline(0) - 3.0) { (title) }
             @for (line, note) in notes.iter().enumerate() {

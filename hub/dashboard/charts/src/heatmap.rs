@@ -6,7 +6,7 @@ use crate::px;
 use forge_adapters::npy::Header;
 use forge_spec::results::format::{rounded, rounded_to};
 use forge_spec::results::report::{Heatmaps, OutputFile, non_finite_warnings};
-use maud::{Markup, html};
+use maud::{Html, html};
 use std::io::{Chain, Cursor, Read};
 
 const POSITIVE: [u8; 3] = [214, 69, 65];
@@ -178,7 +178,7 @@ impl Panel {
 
     /// Draws the panel as an `<svg class="heatmap">`. `image_url` must serve [`Panel::png`], and `coast_url` the
     /// document [`COASTLINES`](crate::COASTLINES).
-    pub fn svg(&self, image_url: &str, coast_url: &str) -> Markup {
+    pub fn svg(&self, image_url: &str, coast_url: &str) -> Html {
         let (width, height) = self.image_size();
         let bar_top = ABOVE + height + 8.0;
         let bar_width = width.max(160.0);
@@ -232,7 +232,7 @@ fn colour(value: f64) -> [u8; 4] {
 }
 
 /// Draws an image that covers `bounds` at `width` pixels, with coastlines and a graticule.
-fn map([west, bottom, east, top]: [f64; 4], width: f64, image_url: &str, coast_url: &str) -> Markup {
+fn map([west, bottom, east, top]: [f64; 4], width: f64, image_url: &str, coast_url: &str) -> Html {
     // A grid cell that is centred on a pole extends beyond it, so the map is cropped to valid latitudes.
     let south = bottom.max(-90.0);
     let north = top.min(90.0);

@@ -6,14 +6,14 @@
 use crate::scale::{Scale, tick_label};
 use crate::{percent, px};
 use forge_spec::results::report::{Chart, Series};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 /// Space above the plot area for the name of the y axis, and below it for the x axis.
 const TOP: f64 = 28.0;
 const BOTTOM: f64 = 40.0;
 
 /// Draws a chart as an `<svg class="plot">` that is `height` pixels high. `title` is its accessible name.
-pub fn plot(title: &str, chart: &Chart, height: f64) -> Markup {
+pub fn plot(title: &str, chart: &Chart, height: f64) -> Html {
     let bottom_margin = if chart.x_label.is_empty() { 6.0 } else { BOTTOM };
     let axes = Axes::of(chart, height - bottom_margin);
     let Axes { x, y, baseline } = axes;
@@ -99,7 +99,7 @@ impl Axes {
 
     /// Draws a series as a line, on top of its shaded range (its band) if it has one. A named series also gets a dot at
     /// each point.
-    fn series(&self, series: &Series) -> Markup {
+    fn series(&self, series: &Series) -> Html {
         let upper = finite(&series.band).map(|[at, _, high]| (at, high));
         let lower = finite(&series.band).rev().map(|[at, low, _]| (at, low));
         let corner = |(at, value)| format!("{},{}", px(self.x.share(at) * 1000.0), self.y(value));

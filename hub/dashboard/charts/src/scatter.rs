@@ -5,7 +5,7 @@
 
 use crate::scale::{Scale, tick_label};
 use crate::{percent, px};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 /// Space above the plot area for the name of the y axis, and below it for the x axis.
 const TOP: f64 = 28.0;
@@ -45,7 +45,7 @@ impl Scatter {
     pub const SERIES_MAX: usize = 6;
 
     /// Draws the chart as an `<svg class="plot">` that is `height` pixels high. `title` is its accessible name.
-    pub fn svg(&self, title: &str, height: f64) -> Markup {
+    pub fn svg(&self, title: &str, height: f64) -> Html {
         let values = |axis: usize| self.series.iter().flatten().map(move |point| point[axis]);
         let x_scale = match self.categories.len() {
             0 => Scale::spanning(values(0), self.is_x_log),
@@ -123,7 +123,7 @@ pub fn mean(points: &[[f64; 2]]) -> f64 {
 }
 
 /// Draws the marker of a series for a legend.
-pub fn marker(index: usize) -> Markup {
+pub fn marker(index: usize) -> Html {
     html! {
         svg class={ "series-" (index) } width="10" height="10" viewBox="-5 -5 10 10" aria-hidden="true" {
             path d=[SHAPES.get(index)] fill="currentColor" {}

@@ -14,7 +14,7 @@ use forge_api::agent_tasks::{AgentTasks, FailedAttempt, RunningTask};
 use forge_api::readable::{grouped, rounded_to};
 use forge_api::requests::{ClearanceRequest, JustificationRequest, RemovalRequest, SettlementRequest};
 use forge_event::Permission;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::json;
 
 /// An operator action that changes the trust level.
@@ -112,7 +112,7 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
 }
 
 /// Renders the buttons that drain the agent or change its trust level.
-fn actions(session: &Session, agent: &Agent) -> Markup {
+fn actions(session: &Session, agent: &Agent) -> Html {
     html! {
         @if agent.drain.is_some() {
             form method="post" action={ "/agents/" (agent.id) "/undrain" } {
@@ -149,7 +149,7 @@ fn actions(session: &Session, agent: &Agent) -> Markup {
 }
 
 /// Renders the agent's counters. Leases beyond its number of CPUs count as queued.
-fn stats(agent: &Agent) -> Markup {
+fn stats(agent: &Agent) -> Html {
     Properties::new()
         .add("Running shards", agent.leases.min(agent.cpus))
         .add("Queued shards", agent.leases.saturating_sub(agent.cpus))
@@ -160,7 +160,7 @@ fn stats(agent: &Agent) -> Markup {
         .stats()
 }
 
-fn reviews(session: &Session, agent: &Agent) -> Markup {
+fn reviews(session: &Session, agent: &Agent) -> Html {
     html! {
         section #reviews {
             h2 { "Earnings under review" }
@@ -178,7 +178,7 @@ fn reviews(session: &Session, agent: &Agent) -> Markup {
     }
 }
 
-fn outvoted_in(session: &Session, agent: &Agent) -> Markup {
+fn outvoted_in(session: &Session, agent: &Agent) -> Html {
     html! {
         section #outvoted {
             h2 { "Outvoted" }
@@ -196,7 +196,7 @@ fn outvoted_in(session: &Session, agent: &Agent) -> Markup {
     }
 }
 
-fn set_aside_by(session: &Session, agent: &Agent) -> Markup {
+fn set_aside_by(session: &Session, agent: &Agent) -> Html {
     html! {
         section #set-aside {
             h2 { "Set aside" }
@@ -209,7 +209,7 @@ fn set_aside_by(session: &Session, agent: &Agent) -> Markup {
     }
 }
 
-fn running_tasks(tasks: &[RunningTask]) -> Markup {
+fn running_tasks(tasks: &[RunningTask]) -> Html {
     let columns = [("Task", ""), ("State", ""), ("CPU", "num"), ("Memory", "num"), ("Time", "num hide-sm")];
     let row = |task: &RunningTask| {
         let live = task.live.unwrap_or_default();
@@ -235,7 +235,7 @@ fn running_tasks(tasks: &[RunningTask]) -> Markup {
     }
 }
 
-fn recent_failures(session: &Session, failures: &[FailedAttempt]) -> Markup {
+fn recent_failures(session: &Session, failures: &[FailedAttempt]) -> Html {
     let columns = [("Task", ""), ("Finished", "hide-sm"), ("Error", "")];
     let row = |failure: &FailedAttempt| {
         html! {
@@ -256,11 +256,11 @@ fn recent_failures(session: &Session, failures: &[FailedAttempt]) -> Markup {
     }
 }
 
-fn task_link(job: &str, task: u32) -> Markup {
+fn task_link(job: &str, task: u32) -> Html {
     link(&format!("/jobs/{job}/tasks/{task}"), format!("{job}.{task}"))
 }
 
-fn reservations(agent: &Agent) -> Markup {
+fn reservations(agent: &Agent) -> Html {
     let rows = Properties::new()
         .add_if_some("CPUs", agents::reservation(agent.reserved_cpus()))
         .add_if_some("Memory", agents::reservation(agent.reserved_memory()))
@@ -278,7 +278,7 @@ fn reservations(agent: &Agent) -> Markup {
 }
 
 /// Renders the section about the agent's hardware, software and connection.
-fn machine(agent: &Agent) -> Markup {
+fn machine(agent: &Agent) -> Html {
     let software = agent.software.join(", ");
     Properties::new()
         .add_if(!agent.host.is_empty(), "Host", &agent.host)
@@ -295,7 +295,7 @@ fn machine(agent: &Agent) -> Markup {
 }
 
 /// Renders the measured speed of the agent's CPU class for each job kind.
-fn class_speed(rates: &[MeasuredRate]) -> Markup {
+fn class_speed(rates: &[MeasuredRate]) -> Html {
     let speed = |rate: &MeasuredRate| format!("{}×", rounded_to(rate.units_per_second as f64 / 1e9, 3));
     html! {
         section #speed {

@@ -18,7 +18,7 @@ use forge_api::readable::{counted, grouped};
 use forge_api::resources::Reserved;
 use forge_api::verification::{Setting, Settings};
 use forge_event::Permission;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use std::collections::BTreeSet;
 
@@ -129,7 +129,7 @@ pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult 
     Ok(layout::page(&session, Page { title: "Agents", tab: "/agents", command, is_live: true, main }))
 }
 
-fn pool_table(pools: &[Pool]) -> Markup {
+fn pool_table(pools: &[Pool]) -> Html {
     let row = |pool: &Pool| {
         html! {
             tr {
@@ -167,7 +167,7 @@ fn connected_and_busy(summary: &AgentSummary) -> (u64, u64) {
 }
 
 /// Renders the cluster's verification settings beside their defaults.
-fn verification(session: &Session, settings: &Settings) -> Markup {
+fn verification(session: &Session, settings: &Settings) -> Html {
     let row = |setting: &Setting| {
         html! {
             tr {
@@ -197,7 +197,7 @@ fn verification(session: &Session, settings: &Settings) -> Markup {
 }
 
 /// Renders the connected agents as a matrix of regions and CPU classes.
-fn groups(groups: &[AgentGroup]) -> Markup {
+fn groups(groups: &[AgentGroup]) -> Html {
     let classes: BTreeSet<&str> = groups.iter().map(|group| &*group.class).collect();
     let regions: BTreeSet<&str> = groups.iter().map(|group| &*group.region).collect();
     let mut columns = vec![("Region", "")];
@@ -231,7 +231,7 @@ fn groups(groups: &[AgentGroup]) -> Markup {
 }
 
 /// Renders the filters. A text filter appears only while it has a value.
-fn filter_form(session: &Session, params: &Params, summary: &AgentSummary) -> Markup {
+fn filter_form(session: &Session, params: &Params, summary: &AgentSummary) -> Html {
     let states = AgentState::ALL.map(|state| (state.name(), summary.by_state.get(&state)));
     let levels = TrustLevel::ALL.map(|level| (level.name(), summary.by_trust_level.get(&level)));
     let text_filters = [
@@ -261,7 +261,7 @@ fn filter_form(session: &Session, params: &Params, summary: &AgentSummary) -> Ma
 }
 
 /// Renders a filter whose options are a value and the number of agents that have it.
-fn select(name: &str, selected: &str, options: &[(&str, Option<&u64>)]) -> Markup {
+fn select(name: &str, selected: &str, options: &[(&str, Option<&u64>)]) -> Html {
     html! {
         label {
             (label(name))
@@ -278,7 +278,7 @@ fn select(name: &str, selected: &str, options: &[(&str, Option<&u64>)]) -> Marku
 }
 
 /// Renders an agent's row, with the cells in the order of [`COLUMNS`].
-fn row(session: &Session, agent: &Agent) -> Markup {
+fn row(session: &Session, agent: &Agent) -> Html {
     html! {
         tr #(agent.id) {
             th scope="row" {
@@ -319,7 +319,7 @@ fn row(session: &Session, agent: &Agent) -> Markup {
 }
 
 /// Renders how much of a resource is reserved, or `None` if the agent does not have it.
-pub fn reservation(reserved: Reserved) -> Option<Markup> {
+pub fn reservation(reserved: Reserved) -> Option<Html> {
     let share = reserved.share()?;
     Some(html! { div class="reservation" { (reserved) (bar("f", share)) } })
 }
@@ -330,7 +330,7 @@ pub fn region_and_class(agent: &Agent) -> String {
 
 /// Renders how long the agent takes per shard, relative to other agents of its CPU class, with a badge if it counts as
 /// slow.
-pub fn slowdown(agent: &Agent) -> Markup {
+pub fn slowdown(agent: &Agent) -> Html {
     let Some(percent) = agent.slowdown_percent else { return html! { (MISSING) } };
     html! {
         (forge_api::readable::slowdown(percent.into()))

@@ -7,7 +7,7 @@ use crate::session::Session;
 use axum::extract::Path;
 use forge_api::readable::grouped;
 use forge_api::scheduling::{AssignmentExplanation, ComparedAgent};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 const COMPARED_COLUMNS: [(&str, &str); 4] = [("Agent", ""), ("Verdict", ""), ("Cost", "num"), ("Made up of", "")];
 const OTHER_COLUMNS: [(&str, &str); 2] = [("Reason", ""), ("Agents", "num")];
@@ -47,7 +47,7 @@ pub async fn show(session: Session, Path((job, shard, attempt)): Path<(String, S
     Ok(layout::page(&session, Page { title: &title, tab: "/jobs", command: &command, is_live: false, main }))
 }
 
-fn row(session: &Session, agent: &ComparedAgent) -> Markup {
+fn row(session: &Session, agent: &ComparedAgent) -> Html {
     html! {
         tr {
             td { @if let Some(id) = &agent.id { (id_link(session, id)) } @else { "Another agent" } }

@@ -14,7 +14,7 @@ use forge_api::readable;
 use forge_api::readable::{bytes, counted, grouped};
 use forge_api::requests::{InviteRequest, TransferRequest};
 use forge_event::Permission;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 const COLUMNS: [(&str, &str); 9] = [
     ("Node", ""),
@@ -88,7 +88,7 @@ pub async fn show(session: Session) -> PageResult {
 }
 
 /// Lists the files of which no node has an intact copy, with the jobs that they affect.
-fn lost_files(damage: &Damage) -> Markup {
+fn lost_files(damage: &Damage) -> Html {
     let rows = damage.lost.iter().map(|blob| {
         html! {
             tr {
@@ -109,7 +109,7 @@ fn lost_files(damage: &Damage) -> Markup {
     }
 }
 
-fn event_links() -> Markup {
+fn event_links() -> Html {
     html! {
         (link(&with_query("/log", [("type", "leader.started")]), "Leader changes"))
         (link(&with_query("/log", [("type", "node.*")]), "Membership changes"))
@@ -117,7 +117,7 @@ fn event_links() -> Markup {
 }
 
 /// Renders a node's row. With `has_actions`, it ends in a cell that can make a healthy follower the leader.
-fn row(session: &Session, member: &Member, has_actions: bool) -> Markup {
+fn row(session: &Session, member: &Member, has_actions: bool) -> Html {
     let is_follower = member.role == MemberRole::Follower;
     html! {
         tr #(member.id) {

@@ -7,13 +7,13 @@ use forge_api::convergence::{Convergence, Estimate};
 use forge_api::job::Job;
 use forge_spec::results::format::{estimate, grouped};
 use forge_spec::results::report::{Chart, Series, Table, Z_95};
-use maud::Markup;
+use maud::Html;
 
 const POINTS_MIN: usize = 3;
 
 /// Charts how a job's estimate converges as samples come in. Returns `None` if the job's kind has no running estimate,
 /// or if there are too few results to chart.
-pub async fn show(session: &Session, job: &Job) -> Result<Option<Markup>, Problem> {
+pub async fn show(session: &Session, job: &Job) -> Result<Option<Html>, Problem> {
     let has_estimate = forge_adapters::result_format(&job.kind).is_some_and(|format| format.has_running_estimate);
     if !has_estimate || job.progress.succeeded < POINTS_MIN as u64 {
         return Ok(None);

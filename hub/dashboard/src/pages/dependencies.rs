@@ -5,14 +5,14 @@ use crate::session::Session;
 use forge_api::Problem;
 use forge_api::job::Job;
 use forge_api::readable::grouped;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 /// Maximum number of dependencies that are looked up and listed.
 const ROWS_MAX: usize = 20;
 const COLUMNS: [(&str, &str); 4] = [("Job", ""), ("State", ""), ("Summary", "hide-sm"), ("Input folder", "")];
 
 /// Renders the job's dependencies, starting with those that it is waiting for, or nothing if it has none.
-pub async fn section(session: &Session, job: &Job) -> Result<Markup, Problem> {
+pub async fn section(session: &Session, job: &Job) -> Result<Html, Problem> {
     let mut dependencies: Vec<_> = job.after.iter().collect();
     dependencies.sort_by_cached_key(|dependency| !job.waiting_for.contains(&dependency.job));
     let mut rows = Vec::new();

@@ -15,7 +15,7 @@ use forge_api::agent::{Enrolment, Provider};
 use forge_api::requests::{EnrolmentRequest, ProviderRequest};
 use forge_api::{Code, Problem, page};
 use forge_event::Permission;
-use maud::{Markup, html};
+use maud::{Html, html};
 use std::collections::BTreeMap;
 
 /// Number of active tokens that are listed.
@@ -27,7 +27,7 @@ fn may_invite(session: &Session) -> bool {
     session.may_change(Permission::ManageAgents)
 }
 
-pub fn add_button(session: &Session) -> Markup {
+pub fn add_button(session: &Session) -> Html {
     html! { @if may_invite(session) { a class="btn primary" href="/agents/new" { "Add agents" } } }
 }
 
@@ -59,7 +59,7 @@ pub async fn show(session: Session) -> PageResult {
 }
 
 /// Renders the form that creates a token. Only an operator can add a provider or enrol anchors.
-fn form(session: &Session, providers: &BTreeMap<String, Provider>) -> Markup {
+fn form(session: &Session, providers: &BTreeMap<String, Provider>) -> Html {
     let is_operator = !session.is_provider();
     html! {
         form #invite method="post" action="/agents/new" {
@@ -101,7 +101,7 @@ fn agents_url(token: &Enrolment) -> String {
     with_query("/agents", [("enrolment", &*token.id)])
 }
 
-fn row(session: &Session, token: &Enrolment, providers: &BTreeMap<String, Provider>) -> Markup {
+fn row(session: &Session, token: &Enrolment, providers: &BTreeMap<String, Provider>) -> Html {
     html! {
         tr id={ "token-" (token.id) } {
             th scope="row" {

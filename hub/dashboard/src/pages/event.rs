@@ -11,7 +11,7 @@ use forge_api::event::LogEntry;
 use forge_api::event_text::describe;
 use forge_api::readable::grouped;
 use forge_api::{Code, Problem, catalogue, page};
-use maud::{Markup, html};
+use maud::{Html, html};
 use std::collections::BTreeMap;
 
 /// Maximum number of events in the chain of causes on an event's page. Finding each cause needs a replay of that
@@ -120,7 +120,7 @@ fn overview(session: &Session, event: &LogEntry) -> Properties {
 }
 
 /// Links to the causes of an event other than the latest one.
-fn other_causes(event: &LogEntry) -> Markup {
+fn other_causes(event: &LogEntry) -> Html {
     let others = Vec::from_iter(event.all_causes().filter(|cause| Some(*cause) != event.cause));
     html! {
         @if !others.is_empty() {
@@ -134,6 +134,6 @@ fn other_causes(event: &LogEntry) -> Markup {
     }
 }
 
-fn list<'e>(session: &Session, events: impl Iterator<Item = &'e LogEntry>) -> Markup {
+fn list<'e>(session: &Session, events: impl Iterator<Item = &'e LogEntry>) -> Html {
     table(&events::LOG_COLUMNS, events.map(|event| events::log_row(session, event)))
 }

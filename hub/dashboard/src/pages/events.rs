@@ -6,7 +6,7 @@ use forge_api::event::{EventData, LogEntry};
 use forge_api::event_text::describe;
 use forge_api::readable::{credits, grouped, span};
 use forge_event::Permission;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 const COLUMNS: [(&str, &str); 4] = [("Index", "hide-sm"), ("Time", ""), ("Type", "hide-sm"), ("Description", "")];
 pub const LOG_COLUMNS: [(&str, &str); 6] = [
@@ -20,7 +20,7 @@ pub const LOG_COLUMNS: [(&str, &str); 6] = [
 const STORY_COLUMNS: [(&str, &str); 4] =
     [("Index", "hide-sm"), ("After", "num"), ("What happened", ""), ("Type", "hide-sm")];
 
-pub fn table(session: &Session, events: &[LogEntry]) -> Markup {
+pub fn table(session: &Session, events: &[LogEntry]) -> Html {
     let rows = events.iter().filter(|event| !is_empty_release(event)).map(|event| {
         // The row of a failure omits the cause, which the job's page already shows at its top.
         let text = if event.r#type == "job.failed" { "Job failed".into() } else { describe(event) };
@@ -30,7 +30,7 @@ pub fn table(session: &Session, events: &[LogEntry]) -> Markup {
 }
 
 /// Renders a row for a table with the [`LOG_COLUMNS`].
-pub fn log_row(session: &Session, event: &LogEntry) -> Markup {
+pub fn log_row(session: &Session, event: &LogEntry) -> Html {
     html! {
         tr id={ "e" (event.index) } {
             (leading_cells(session, event))
@@ -43,7 +43,7 @@ pub fn log_row(session: &Session, event: &LogEntry) -> Markup {
 
 /// Renders a job's events as a timeline, oldest first. Each step is one batch of the log: the facts that the hub was
 /// told, followed by the decisions that it made.
-pub fn story(session: &Session, submitted_at: &str, events: &[LogEntry]) -> Markup {
+pub fn story(session: &Session, submitted_at: &str, events: &[LogEntry]) -> Html {
     let events = Vec::from_iter(events.iter().filter(|event| !is_empty_release(event)));
     let steps = events.chunk_by(|one, next| one.batch == next.batch);
     let rows = steps.flat_map(|step| step.iter().enumerate()).map(|(position, event)| {
@@ -64,7 +64,7 @@ pub fn story(session: &Session, submitted_at: &str, events: &[LogEntry]) -> Mark
 }
 
 /// Says whether an event is a fact or a decision.
-pub fn category(event: &LogEntry) -> Markup {
+pub fn category(event: &LogEntry) -> Html {
     html! {
         @if event.derived == Some(true) {
             span class="muted" title="The hub derived this from earlier events" { "Decision" }
@@ -76,7 +76,7 @@ pub fn category(event: &LogEntry) -> Markup {
 
 /// Renders the one-sentence description of an event. For a user who may read the whole log, it links to the event's
 /// page. For anyone else, it expands to show the event's data.
-fn description(session: &Session, event: &LogEntry) -> Markup {
+fn description(session: &Session, event: &LogEntry) -> Html {
     html! {
         @if session.may(Permission::ReadLog) {
             a href={ "/log/" (event.index) } { (describe(event)) }
@@ -91,7 +91,7 @@ fn description(session: &Session, event: &LogEntry) -> Markup {
 }
 
 /// Renders an event's index, time and type.
-fn leading_cells(session: &Session, event: &LogEntry) -> Markup {
+fn leading_cells(session: &Session, event: &LogEntry) -> Html {
     html! {
         (index_cell(event))
         td class="nowrap" { (session.clock.seconds(&event.at)) }
@@ -100,7 +100,7 @@ fn leading_cells(session: &Session, event: &LogEntry) -> Markup {
 }
 
 /// Renders an event's index, which links to its job, or the overview, as of that event.
-fn index_cell(event: &LogEntry) -> Markup {
+fn index_cell(event: &LogEntry) -> Html {
     // The subject of a shard's event is `JOB.SHARD`.
     let page = match event.subject.as_deref().and_then(|subject| subject.split('.').next()) {
         Some(job) if job.starts_with('j') => format!("/jobs/{job}"),
@@ -116,7 +116,7 @@ fn index_cell(event: &LogEntry) -> Markup {
 }
 
 /// Renders the user and the API key whose request caused the event, if any, linked to the key's own events.
-pub fn api_key(event: &LogEntry) -> Markup {
+pub fn api_key(event: &LogEntry) -> Html {
     html! {
         @if let Some(key) = &event.key {
             small {

@@ -5,11 +5,11 @@ use crate::components::sentence;
 use crate::session::Session;
 use forge_api::explain::Explanation;
 use forge_api::readable::{counted, grouped};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 /// Renders the "Scheduling" section: why a job, shard or agent is in its current state, how many candidates remain
 /// after each of the scheduler's filters, and any suggestions.
-pub fn section(session: &Session, explanation: &Explanation) -> Markup {
+pub fn section(session: &Session, explanation: &Explanation) -> Html {
     // Keep the steps up to the first filter that leaves no candidate. That one is the cause, and the later ones would
     // only mislead.
     let steps = explanation.funnel.split_inclusive(|step| step.remaining == 0).next().unwrap_or_default();
@@ -68,7 +68,7 @@ pub fn section(session: &Session, explanation: &Explanation) -> Markup {
 }
 
 /// Renders the output of the last failed attempt, if there is one.
-fn last_failure(explanation: &Explanation) -> Markup {
+fn last_failure(explanation: &Explanation) -> Html {
     html! {
         @if let Some(failure) = &explanation.last_failure {
             h3 { "Output of attempt " code { (failure.attempt) } }

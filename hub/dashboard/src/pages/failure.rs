@@ -7,10 +7,10 @@ use crate::spec_form;
 use forge_api::explain::Explanation;
 use forge_api::job::{Job, JobError, JobState};
 use forge_api::remedy::{RaisedLimit, Suggestion};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 /// Renders why the job failed and what to do next, or why it was cancelled.
-pub fn section(session: &Session, job: &Job, error: &JobError, explanation: Option<&Explanation>) -> Markup {
+pub fn section(session: &Session, job: &Job, error: &JobError, explanation: Option<&Explanation>) -> Html {
     if job.state == JobState::Cancelled {
         return html! {
             section #failure class="empty" {
@@ -44,13 +44,13 @@ pub fn section(session: &Session, job: &Job, error: &JobError, explanation: Opti
 }
 
 /// Renders each suggestion in words.
-pub fn steps(suggestions: &[Suggestion]) -> Markup {
+pub fn steps(suggestions: &[Suggestion]) -> Html {
     html! { @for step in suggestions { p { (sentence(&step.change)) } } }
 }
 
 /// Renders a form that retries a failed job with the raised limits in `retry`. `None` means that a retry would not
 /// help, so a link to edit and resubmit the job is rendered instead.
-fn control(job: &Job, retry: Option<&[RaisedLimit]>) -> Markup {
+fn control(job: &Job, retry: Option<&[RaisedLimit]>) -> Html {
     // If some tasks have succeeded, but not all, the retry keeps their results and runs only the others.
     let keeps_results = job.tasks().is_some_and(|tasks| (1..tasks.total).contains(&tasks.succeeded));
     html! {

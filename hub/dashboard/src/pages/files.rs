@@ -17,7 +17,7 @@ use forge_api::readable::grouped;
 use forge_api::text;
 use forge_api::tree::{FileEntry, FileType, InputTree};
 use forge_event::ProjectId;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 
 /// Maximum number of input files that are shown at first. The rest start collapsed.
@@ -93,7 +93,7 @@ pub fn url(job: &Job, digest: impl std::fmt::Display, name: &str) -> String {
 }
 
 /// Renders a file as a download link and its size.
-pub fn download_link(url: &str, name: &str, size: u64) -> Markup {
+pub fn download_link(url: &str, name: &str, size: u64) -> Html {
     html! { a href=(url) download { (name) } " " span class="muted" { (bytes(size)) } }
 }
 
@@ -109,7 +109,7 @@ pub async fn input(session: Session, Path(id): Path<String>, Query(params): Quer
 
 /// Renders a list of files with download links. `count` is the total number of files, of which `entries` may be only
 /// the first. `url` returns the download URL for a file's path.
-pub fn tree<'e>(entries: impl Iterator<Item = &'e FileEntry>, count: u64, url: impl Fn(&str) -> String) -> Markup {
+pub fn tree<'e>(entries: impl Iterator<Item = &'e FileEntry>, count: u64, url: impl Fn(&str) -> String) -> Html {
     let clean = |written: &str| text::clean(written, usize::MAX);
     let item = |entry: &FileEntry| match entry.r#type {
         FileType::File => download_link(&url(&entry.path), &clean(&entry.path), entry.bytes),
@@ -136,7 +136,7 @@ pub fn tree<'e>(entries: impl Iterator<Item = &'e FileEntry>, count: u64, url: i
 
 /// Renders the section that lists a job's input files, if it has any. Where an input is a manifest (a blob that lists
 /// other files), those files are shown instead.
-pub async fn inputs(session: &Session, job: &Job) -> Markup {
+pub async fn inputs(session: &Session, job: &Job) -> Html {
     let is_manifest = |input: &InputFile| job.tasks().is_some() && matches!(&*input.field, "inputs" | "modules");
     let manifest: Option<InputTree> = if job.inputs.iter().any(is_manifest) {
         session.api.get(format!("/v1/jobs/{}/inputs?first={LISTED_MAX}", job.id)).await.ok()

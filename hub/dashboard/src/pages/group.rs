@@ -21,7 +21,7 @@ use forge_api::table::{self, Column};
 use forge_api::{Code, Problem};
 use forge_event::{Permission, Reach};
 use futures::future::try_join_all;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::de::IgnoredAny;
 use serde_json::json;
 use std::cmp::Ordering;
@@ -40,7 +40,7 @@ pub fn url(session: &Session, job: &Job, id: &str) -> String {
 }
 
 /// Renders a link to the job's group, if it has one.
-pub fn link_from(session: &Session, job: &Job) -> Option<Markup> {
+pub fn link_from(session: &Session, job: &Job) -> Option<Html> {
     job.group.as_ref().map(|group| html! { "Group " (link(&url(session, job, &group.id), &group.name)) })
 }
 
@@ -92,7 +92,7 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Que
 }
 
 /// Renders the buttons that retry, cancel or delete the group, if the user may do so.
-fn actions(session: &Session, group: &Group, view: &View) -> Markup {
+fn actions(session: &Session, group: &Group, view: &View) -> Html {
     let url = |verb: &str| with_query(&format!("{}/{verb}", view.path), [("project", &*view.project)]);
     let active = group.active_count();
     let retryable_count = group.rows.iter().filter(|row| row.can_be_retried()).count() as u64;
@@ -181,7 +181,7 @@ fn row(columns: &Columns<GroupRow>, job: &GroupRow) -> Row {
 
 /// Plots the results of a group's first [`POINTS_MAX`] successful jobs. Jobs whose results were recalled, because an
 /// agent turned out to be wrong, are left out.
-fn plot(group: &Group, columns: &Columns<GroupRow>, view: &View) -> Markup {
+fn plot(group: &Group, columns: &Columns<GroupRow>, view: &View) -> Html {
     let succeeded = || group.rows.iter().filter(|job| job.state == JobState::Succeeded && !job.recalled);
     let rows: Vec<Row> = succeeded().take(POINTS_MAX).map(|job| row(columns, job)).collect();
     let all = counted(succeeded().count() as u64, "succeeded job");
@@ -195,7 +195,7 @@ fn plot(group: &Group, columns: &Columns<GroupRow>, view: &View) -> Markup {
 
 /// Renders the group's table of jobs. The API returns all rows, so they are filtered, sorted and paged here. The `page`
 /// parameter is the index of the first row to show.
-fn table(group: &Group, columns: &Columns<GroupRow>, view: &View) -> Markup {
+fn table(group: &Group, columns: &Columns<GroupRow>, view: &View) -> Html {
     let matching = group.rows.iter().filter(|job| view.state.is_empty() || job.state.name() == view.state);
     let mut rows: Vec<Row> = matching.map(|job| row(columns, job)).collect();
     sort(&mut rows, &columns.all, view);

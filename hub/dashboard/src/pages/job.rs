@@ -27,7 +27,7 @@ use forge_api::requests::ReasonRequest;
 use forge_api::resources::Resources;
 use forge_api::submit::JobRequest;
 use forge_event::{Digest, JobLimit, Permission};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::time::timeout;
@@ -115,7 +115,7 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Que
 }
 
 /// Renders the job's name, state and owner, with the actions that the user may take.
-fn heading(session: &Session, job: &Job, command: Option<&Command<'_>>) -> Markup {
+fn heading(session: &Session, job: &Job, command: Option<&Command<'_>>) -> Html {
     let details = html! {
         (status(job.state.name()))
         span class="id" { (job.id) }
@@ -133,7 +133,7 @@ fn heading(session: &Session, job: &Job, command: Option<&Command<'_>>) -> Marku
 }
 
 /// Loads and renders the job's latest events, or a note if loading them times out.
-async fn recent_events(session: &Session, job: &Job) -> Result<Markup, Problem> {
+async fn recent_events(session: &Session, job: &Job) -> Result<Html, Problem> {
     let types = if job.tasks().is_some() || !session.shows_credits() {
         EVENT_TYPES.into()
     } else {
@@ -171,7 +171,7 @@ pub fn duration(session: &Session, job: &Job) -> String {
 }
 
 /// Renders the job's labels as links that search for them.
-pub fn label_links(job: &Job) -> Markup {
+pub fn label_links(job: &Job) -> Html {
     html! {
         @for label in job.labels.iter().map(|(name, value)| format!("{name}={value}")) {
             a class="muted" href=(with_query("/jobs", [("search", &*label)])) { (label) } " "
@@ -180,7 +180,7 @@ pub fn label_links(job: &Job) -> Markup {
 }
 
 /// Renders the buttons that apply in the job's current state.
-fn actions(job: &Job, command: Option<&Command<'_>>) -> Markup {
+fn actions(job: &Job, command: Option<&Command<'_>>) -> Html {
     let url = |verb: &str| format!("/jobs/{}/{verb}", job.id);
     let button = |verb: &str, class: &str| {
         html! { form method="post" action=(url(verb)) { button class=(class) { (label(verb)) } } }
@@ -227,7 +227,7 @@ fn actions(job: &Job, command: Option<&Command<'_>>) -> Markup {
 }
 
 /// Renders the progress of a job of a built-in kind, which is counted in shards rather than tasks.
-fn progress(session: &Session, job: &Job) -> Markup {
+fn progress(session: &Session, job: &Job) -> Html {
     let progress = &job.progress;
     let stats = Properties::new()
         .add("Progress", format!("{}%", progress.percent))
@@ -239,7 +239,7 @@ fn progress(session: &Session, job: &Job) -> Markup {
     html! { div #progress class="progress" { (stats.stats()) (progress_bar(job)) } }
 }
 
-fn recall_notice(recall: &Recall) -> Markup {
+fn recall_notice(recall: &Recall) -> Html {
     html! {
         section #recalled class="failure" {
             h2 { "Recalled" }
@@ -250,7 +250,7 @@ fn recall_notice(recall: &Recall) -> Markup {
 }
 
 /// Renders the submitted request, omitting unset fields.
-fn parameters(job: &Job, request: &JobRequest, command: Option<&Command<'_>>) -> Markup {
+fn parameters(job: &Job, request: &JobRequest, command: Option<&Command<'_>>) -> Html {
     let kind = Properties::new().add("kind", &job.kind);
     let mut rows = match command {
         Some(command) => command.add_settings(kind),
@@ -291,7 +291,7 @@ fn add_fields(mut rows: Properties, prefix: &str, object: &Value, depth: u8) -> 
     rows
 }
 
-fn shard_resources(job: &Job, Resources { cpus, memory_bytes, gpus, disk_bytes }: Resources) -> Markup {
+fn shard_resources(job: &Job, Resources { cpus, memory_bytes, gpus, disk_bytes }: Resources) -> Html {
     Properties::new()
         .add("CPUs", cpus)
         .add_if(memory_bytes > 0, "Memory", binary_bytes(memory_bytes))
@@ -301,7 +301,7 @@ fn shard_resources(job: &Job, Resources { cpus, memory_bytes, gpus, disk_bytes }
 }
 
 /// Renders the job's credits and duration, or nothing if neither applies.
-fn usage(session: &Session, job: &Job, request: &JobRequest) -> Markup {
+fn usage(session: &Session, job: &Job, request: &JobRequest) -> Html {
     let limit = request.limit(JobLimit::MaxCredits);
     let is_final = job.state.is_final();
     let spent_label = if is_final { "Credits spent" } else { "Credits spent so far" };
@@ -315,7 +315,7 @@ fn usage(session: &Session, job: &Job, request: &JobRequest) -> Markup {
 }
 
 /// Renders how the job's results were checked, and what the checks found.
-fn verification(job: &Job) -> Markup {
+fn verification(job: &Job) -> Html {
     if let Some(summary) = job.verification.as_ref().and_then(|verification| verification.summary.as_ref()) {
         return html! { section #verification { h2 { "Verification" } p { (sentence(summary)) } } };
     }
@@ -353,7 +353,7 @@ fn error_bound(fraction: &str) -> Option<String> {
 }
 
 /// Renders the links to a finished job's receipt and, for a built-in kind, to its result document.
-fn download(session: &Session, job: &Job) -> Markup {
+fn download(session: &Session, job: &Job) -> Html {
     let mut links = Properties::new();
     if let Some(result) = job.result.as_ref().filter(|_| job.tasks().is_none()) {
         let document = html! { a href={ "/jobs/" (job.id) "/result" } download { "JSON, " (bytes(result.bytes)) } };
@@ -394,6 +394,6 @@ pub async fn retry(session: Session, Path(id): Path<String>, form: Form) -> Page
     Ok(Redirect::to(&format!("/jobs/{}", job.id)).into_response())
 }
 
-fn clone_button(job: &Job) -> Markup {
+fn clone_button(job: &Job) -> Html {
     html! { @if spec_form::is_offered(&job.kind) { a class="btn" href={ "/jobs/new?from=" (job.id) } { "Clone" } } }
 }

@@ -5,7 +5,7 @@ use crate::components::{job_summary, name_of, percent_bar};
 use crate::session::Session;
 use forge_api::job::{Job, JobState};
 use forge_api::readable::span;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 pub struct JobRow<'j> {
     pub id: &'j str,
@@ -14,8 +14,8 @@ pub struct JobRow<'j> {
     pub owner: &'j str,
     pub kind: &'j str,
     pub state: JobState,
-    pub summary: Markup,
-    pub labels: Markup,
+    pub summary: Html,
+    pub labels: Html,
     pub credits_spent: &'j str,
     pub created_at: &'j str,
     pub ended_at: Option<&'j str>,

@@ -15,7 +15,7 @@ use forge_api::readable::{counted, grouped};
 use forge_api::user::User;
 use forge_api::{Problem, page};
 use forge_event::{JobId, Permission, Timestamp};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use std::collections::BTreeSet;
 
@@ -220,7 +220,7 @@ pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageRes
     Ok(layout::page(&session, Page { title: "Jobs", tab: "/jobs", command: &command, is_live, main }))
 }
 
-pub fn new_job_button(session: &Session) -> Markup {
+pub fn new_job_button(session: &Session) -> Html {
     html! { @if session.may_change(Permission::SubmitJobs) { a class="btn primary" href="/jobs/new" { "New job" } } }
 }
 
@@ -231,7 +231,7 @@ async fn owners(session: &Session, params: &Params) -> Result<BTreeSet<String>, 
     Ok(names.chain([params.owner.clone()]).filter(|name| !name.is_empty()).collect())
 }
 
-fn search_form(params: &Params, owners: &BTreeSet<String>) -> Markup {
+fn search_form(params: &Params, owners: &BTreeSet<String>) -> Html {
     html! {
         form class="form" role="search" action="/jobs" {
             @if !params.state.is_empty() { input type="hidden" name="state" value=(params.state); }
@@ -268,7 +268,7 @@ fn search_form(params: &Params, owners: &BTreeSet<String>) -> Markup {
 }
 
 /// Renders a table of jobs, or the empty state of a project that has none.
-pub fn table(session: &Session, jobs: &[Job]) -> Markup {
+pub fn table(session: &Session, jobs: &[Job]) -> Html {
     if !jobs.is_empty() {
         let columns = COLUMNS.into_iter().filter(|(name, _)| *name != "Credits" || session.shows_credits());
         return components::table(&Vec::from_iter(columns), jobs.iter().map(|job| row(session, job)));
@@ -284,7 +284,7 @@ pub fn table(session: &Session, jobs: &[Job]) -> Markup {
     empty_state("No jobs", hint)
 }
 
-fn row(session: &Session, job: &Job) -> Markup {
+fn row(session: &Session, job: &Job) -> Html {
     let job = JobRow::of(session, job);
     let spent = session.credits(job.credits_spent);
     let submitted = session.clock.minutes(job.created_at);

@@ -8,11 +8,11 @@ use axum::extract::Path;
 use axum::http::{HeaderMap, Method};
 use axum::response::{IntoResponse, Redirect};
 use forge_api::job::Job;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::{Map, Value, json};
 
 /// Renders the menu for editing a job's name and labels.
-pub fn menu(job: &Job) -> Markup {
+pub fn menu(job: &Job) -> Html {
     let lines: String = job.labels.iter().map(|(name, value)| format!("{name}={value}\n")).collect();
     let fields = html! {
         label { "Name" input name="name" value=[&job.name]; }

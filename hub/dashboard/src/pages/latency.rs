@@ -7,7 +7,7 @@ use axum::body::to_bytes;
 use forge_api::Problem;
 use forge_api::histogram::Histogram;
 use forge_api::readable::latency;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 /// The operations in the latency table, each as the name of its histogram in `/metrics` and the label to display.
 const STEPS: [(&str, &str); 4] = [
@@ -27,7 +27,7 @@ const COLUMNS: [(&str, &str); 5] = [
 ];
 
 /// Renders the latency percentiles, or nothing if there are no measurements yet.
-pub async fn section(session: &Session) -> Result<Markup, Problem> {
+pub async fn section(session: &Session) -> Result<Html, Problem> {
     let response = session.api.get_raw("/metrics").await?;
     let metrics = to_bytes(response.into_body(), METRICS_BYTES_MAX).await.unwrap_or_default();
     let operations = latencies(&String::from_utf8_lossy(&metrics));

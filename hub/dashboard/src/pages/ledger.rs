@@ -18,7 +18,7 @@ use forge_api::readable::credits;
 use forge_api::{Problem, page};
 use forge_event::Permission;
 use futures::{StreamExt, TryStreamExt, stream};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use std::io;
 
@@ -120,7 +120,7 @@ pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult 
 }
 
 /// Renders a page of the spending by day or by user.
-async fn totals(session: &Session, params: &Params) -> Result<Markup, Problem> {
+async fn totals(session: &Session, params: &Params) -> Result<Html, Problem> {
     let query = [("by", params.by.name()), ("limit", PAGE_SIZE), ("page_token", &params.page)];
     let page: page::Page<Spending> = session.api.get(with_query("/v1/ledger/spending", query)).await?;
     if page.data.is_empty() {
@@ -141,7 +141,7 @@ async fn totals(session: &Session, params: &Params) -> Result<Markup, Problem> {
 }
 
 /// Renders a page of jobs with their charges.
-async fn jobs(session: &Session, params: &Params) -> Result<Markup, Problem> {
+async fn jobs(session: &Session, params: &Params) -> Result<Html, Problem> {
     let query = [("limit", PAGE_SIZE), ("page_token", &params.page)];
     let page: page::Page<Job> = session.api.get(with_query("/v1/jobs", query)).await?;
     let rows = page.data.iter().map(|job| {
@@ -164,7 +164,7 @@ async fn jobs(session: &Session, params: &Params) -> Result<Markup, Problem> {
 }
 
 /// Renders one page of the raw ledger entries for the project's account of available credits.
-async fn entries(session: &Session, params: &Params) -> Result<Markup, Problem> {
+async fn entries(session: &Session, params: &Params) -> Result<Html, Problem> {
     let query = [("limit", PAGE_SIZE), ("page_token", &params.page)];
     let statement: Statement = session.api.get(with_query("/v1/ledger/statements", query)).await?;
     let next_url = params.next_url(statement.next_page_token.as_deref());
@@ -175,7 +175,7 @@ async fn entries(session: &Session, params: &Params) -> Result<Markup, Problem> 
     })
 }
 
-fn entry_row(session: &Session, entry: &LedgerEntry) -> Markup {
+fn entry_row(session: &Session, entry: &LedgerEntry) -> Html {
     html! {
         tr id={ "e" (entry.index) } {
             td { (session.clock.seconds(&entry.at)) }
@@ -199,7 +199,7 @@ async fn accounts(session: &Session, order: &str) -> Result<Vec<(Account, String
 }
 
 /// Renders every account of the cluster by its owner's name, except those of jobs, which can be very many.
-async fn all_accounts(session: &Session) -> Result<Markup, Problem> {
+async fn all_accounts(session: &Session) -> Result<Html, Problem> {
     let projects: Vec<Project> = session.api.all("/v1/projects").await?;
     let providers = providers::by_id(session).await?;
     let project_name = |id: String| projects.iter().find(|project| project.id == id).map_or(id, |it| it.name.clone());

@@ -14,7 +14,7 @@ use forge_api::cluster::{Cluster, Pruning};
 use forge_api::job::Job;
 use forge_api::readable::grouped;
 use forge_event::{JobId, Permission};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 
 const PAGE_SIZE: &str = "60";
@@ -143,7 +143,7 @@ async fn history(session: &Session, job: JobId, params: &Params) -> PageResult {
     Ok(layout::page(session, Page { title: &title, tab: "/log", command: &command, is_live, main }))
 }
 
-fn time_travel_form(session: &Session) -> Markup {
+fn time_travel_form(session: &Session) -> Html {
     html! {
         section #time-travel {
             h2 { "Time travel" }
@@ -167,7 +167,7 @@ fn time_travel_form(session: &Session) -> Markup {
 }
 
 /// Renders the event filters. Types from the URL that match no category become an option of their own.
-fn filter_form(subject: &str, types: &str) -> Markup {
+fn filter_form(subject: &str, types: &str) -> Html {
     let is_custom = !types.is_empty() && CATEGORIES.iter().all(|(_, value)| *value != types);
     html! {
         form class="form" role="search" action="/log" {

@@ -21,7 +21,7 @@ use forge_api::{Code, Problem, group, text};
 use forge_event::{Digest, JobId};
 use forge_spec::fields::{Kind, Presence, Type, Variant};
 use forge_tasks::command;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use serde_json::json;
 
@@ -227,7 +227,7 @@ fn page(session: &Session, draft: &Draft) -> Response {
 }
 
 /// Renders the tabs for all kinds and for the variants of `kind`, and describes the selection.
-fn tabs(kind: &Kind, selected: Option<&Variant>) -> Markup {
+fn tabs(kind: &Kind, selected: Option<&Variant>) -> Html {
     let tab = |label: &str, kind: &str, variant: &str, is_current: bool| {
         let url = with_query("/jobs/new", [("kind", kind), ("variant", variant)]);
         html! { a href=(url) aria-current=[is_current.then_some("true")] { (label) } }
@@ -251,7 +251,7 @@ fn tabs(kind: &Kind, selected: Option<&Variant>) -> Markup {
 }
 
 /// Renders the input for one field of the spec. What the user has typed takes precedence over the prefilled value.
-fn spec_input(form_field: &FormField, draft: &Draft) -> Markup {
+fn spec_input(form_field: &FormField, draft: &Draft) -> Html {
     let FormField { pointer, field, is_required, .. } = form_field;
     let prefilled = draft.request.spec.pointer(pointer).map(input_text).unwrap_or_default();
     let value = draft.form.find(pointer).unwrap_or(&prefilled);
@@ -302,7 +302,7 @@ fn spec_input(form_field: &FormField, draft: &Draft) -> Markup {
 }
 
 /// Renders the help text of a field, or its validation error if it has one.
-fn help(error: Option<&str>, text: Markup) -> Markup {
+fn help(error: Option<&str>, text: Html) -> Html {
     html! {
         small {
             @if let Some(error) = error { span class="status error" { span { (sentence(error)) } } } @else { (text) }
@@ -311,7 +311,7 @@ fn help(error: Option<&str>, text: Markup) -> Markup {
 }
 
 /// Renders the fields that all kinds have in common.
-fn job_options(session: &Session, draft: &Draft) -> Markup {
+fn job_options(session: &Session, draft: &Draft) -> Html {
     let JobRequest { name, labels, priority, verify, after, .. } = &draft.request;
     let dependency = |DependencyRequest { job, folder, .. }: &DependencyRequest| match folder {
         Some(folder) if draft.is_command() && folder != job => format!("{job}={folder}"),
@@ -388,7 +388,7 @@ fn job_options(session: &Session, draft: &Draft) -> Markup {
 }
 
 /// Renders the form fields for the CPUs, memory and disk space that each shard or task reserves.
-fn shard_resources(draft: &Draft) -> Markup {
+fn shard_resources(draft: &Draft) -> Html {
     let required = draft.request.requirements.clone().unwrap_or_default();
     let gib = |bytes: Option<u64>| bytes.map(|bytes| bytes as f64 / GIB);
     // Each input has a name, a label, an HTML `step` and a value.
@@ -421,7 +421,7 @@ fn shard_resources(draft: &Draft) -> Markup {
 }
 
 /// Renders a plan's cost, time and size. The ETA is rounded down to tenths of a second.
-fn estimate(plan: &Plan) -> Markup {
+fn estimate(plan: &Plan) -> Html {
     let rounded = |duration: &str| span(text::duration(duration).map_or(0, |ms| ms.0 / 100 * 100));
     let eta = plan.eta.as_ref().map(|eta| format!("{} to {}", rounded(&eta.p50), rounded(&eta.p95)));
     let is_metered = plan.credits.metered.is_some();

@@ -16,7 +16,7 @@ use forge_api::readable::{credits, grouped};
 use forge_api::requests::{ConfirmRequest, PayoutRequest, ReasonRequest};
 use forge_api::{Problem, page};
 use forge_event::Permission;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 
@@ -145,7 +145,7 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(params): Query
 
 /// Renders the table of a provider's held earnings, which are not payable yet, with when each amount becomes payable.
 /// Renders nothing if there are none.
-async fn held(session: &Session, id: &str) -> Result<Markup, Problem> {
+async fn held(session: &Session, id: &str) -> Result<Html, Problem> {
     let page: page::Page<HeldEarnings> = session.api.get(format!("/v1/providers/{id}/held?limit={PAGE_SIZE}")).await?;
     let rows = page.data.iter().map(|row| {
         html! {
@@ -169,7 +169,7 @@ async fn held(session: &Session, id: &str) -> Result<Markup, Problem> {
 }
 
 /// Renders a chart of the earnings, and one page of them by day and agent.
-async fn statement(session: &Session, id: &str, params: &Params) -> Result<Markup, Problem> {
+async fn statement(session: &Session, id: &str, params: &Params) -> Result<Html, Problem> {
     let path = format!("/v1/providers/{id}/earnings");
     let days: page::Page<DailyEarnings> = session.api.get(format!("{path}?by=day&limit={}", charts::DAYS)).await?;
     let query = [("limit", PAGE_SIZE), ("page_token", &params.page)];
@@ -204,13 +204,13 @@ async fn statement(session: &Session, id: &str, params: &Params) -> Result<Marku
     })
 }
 
-fn heading_with_download(heading: &str, url: &str) -> Markup {
+fn heading_with_download(heading: &str, url: &str) -> Html {
     html! { div class="row between" { h2 { (heading) } a href=(url) download { "Download CSV" } } }
 }
 
 /// Renders the agent in a row of earnings. An agent without a `host` is one whose record the hub has dropped, so its ID
 /// is not linked. A row without an `agent` covers all agents.
-fn agent_name(session: &Session, agent: Option<&str>, host: Option<&str>) -> Markup {
+fn agent_name(session: &Session, agent: Option<&str>, host: Option<&str>) -> Html {
     match (agent, host) {
         (Some(id), Some(host)) => html! { (host) " " (id_link(session, id)) },
         (Some(id), None) => html! { span class="id" { (id) } },
@@ -230,7 +230,7 @@ pub async fn download_held(session: Session, Path(id): Path<String>) -> PageResu
     Ok(files::csv("held.csv", csv::of_list(session.api, path, HeldEarnings::CSV_HEADING.into(), rows).await?))
 }
 
-fn settled_payout(session: &Session, payout: &Payout) -> Markup {
+fn settled_payout(session: &Session, payout: &Payout) -> Html {
     html! {
         tr #(payout.id) {
             td class="id hide-sm" { (payout.id) }
@@ -243,7 +243,7 @@ fn settled_payout(session: &Session, payout: &Payout) -> Markup {
 }
 
 /// Renders the form that requests a payout, if there are payable credits and the user may request them.
-fn request_form(session: &Session, provider: &Provider) -> Markup {
+fn request_form(session: &Session, provider: &Provider) -> Html {
     let may_request = session.may_change(Permission::ManageAgents);
     html! {
         @if may_request && provider.payable.parse().is_ok_and(|payable: f64| payable > 0.0) {
@@ -257,7 +257,7 @@ fn request_form(session: &Session, provider: &Provider) -> Markup {
 }
 
 /// Renders a payout request, with the operator's actions.
-fn pending_payout(session: &Session, payout: &Payout, provider_name: &str) -> Markup {
+fn pending_payout(session: &Session, payout: &Payout, provider_name: &str) -> Html {
     let action = |verb: &str, button: &str, description: &str, field: &str, label: &str| {
         let content = html! {
             input type="hidden" name="provider" value=(payout.provider);

@@ -16,7 +16,7 @@ use forge_charts::heatmap::Panels;
 use forge_charts::time_series::Lines;
 use forge_spec::results::report::{Content, Heatmaps, OutputFile, Report, Section, Summary};
 use futures::StreamExt;
-use maud::{Markup, html};
+use maud::{Html, html};
 use std::io;
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
@@ -33,10 +33,10 @@ const OPEN_ROWS_MAX: usize = 12;
 #[derive(Default)]
 pub struct ResultView {
     /// The headline number and any warnings.
-    pub header: Markup,
+    pub header: Html,
     /// Charts, tables and previews.
-    pub sections: Markup,
-    pub sidebar: Markup,
+    pub sections: Html,
+    pub sidebar: Html,
 }
 
 impl ResultView {
@@ -99,12 +99,12 @@ pub async fn report(session: &Session, job: &Job) -> Result<Option<Report>, Prob
     }
 }
 
-fn unavailable(title: &str, problem: &Problem) -> Markup {
+fn unavailable(title: &str, problem: &Problem) -> Html {
     html! { section { h2 { (title) } p class="muted" { (sentence(&problem.detail)) } } }
 }
 
 /// Renders the result's main number and its warnings.
-fn headline(report: &Report) -> Markup {
+fn headline(report: &Report) -> Html {
     let Summary { number, error, unit, .. } = &report.summary;
     html! {
         section #result class="result" {
@@ -126,7 +126,7 @@ fn headline(report: &Report) -> Markup {
 }
 
 /// Renders the result's statistics, and links to its output files.
-fn sidebar(job: &Job, report: &Report) -> Markup {
+fn sidebar(job: &Job, report: &Report) -> Html {
     let statistics = report.statistics.iter().fold(Properties::new(), |list, (label, value)| list.add(label, value));
     let add_download = |list: Properties, output: &OutputFile| {
         let name = output_name(report, output, &job.inputs);
@@ -143,7 +143,7 @@ fn sidebar(job: &Job, report: &Report) -> Markup {
     }
 }
 
-fn heatmap_figure(title: &str, images_url: &str, Panels { panels, notes, .. }: &Panels) -> Markup {
+fn heatmap_figure(title: &str, images_url: &str, Panels { panels, notes, .. }: &Panels) -> Html {
     html! {
         figure {
             figcaption { h2 { (title) } (notes.join(" · ")) }

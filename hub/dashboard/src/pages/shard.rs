@@ -10,7 +10,7 @@ use forge_api::attempt::Attempt;
 use forge_api::job::Job;
 use forge_api::readable::span;
 use forge_api::shard::{Shard, ShardState};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 /// Maximum number of attempts in a table.
 const ATTEMPTS_MAX: usize = 100;
@@ -62,7 +62,7 @@ pub async fn show(session: Session, Path((id, number)): Path<(String, String)>) 
 }
 
 /// Renders the table of a shard's or task's attempts.
-pub fn attempts(session: &Session, shard: &Shard) -> Markup {
+pub fn attempts(session: &Session, shard: &Shard) -> Html {
     let latest = &shard.attempts[shard.attempts.len().saturating_sub(ATTEMPTS_MAX)..];
     html! {
         @if latest.len() < shard.attempts.len() || !shard.attempts_complete {
@@ -72,7 +72,7 @@ pub fn attempts(session: &Session, shard: &Shard) -> Markup {
     }
 }
 
-fn row(session: &Session, shard: &Shard, attempt: &Attempt) -> Markup {
+fn row(session: &Session, shard: &Shard, attempt: &Attempt) -> Html {
     let (job, task) = shard.id.split_once('.').unwrap_or_default();
     let log_link = |name: &str| link(&format!("/jobs/{job}/tasks/{task}/logs/{name}?attempt={}", attempt.n), name);
     html! {

@@ -12,7 +12,7 @@ use axum::extract::{Path, Query};
 use forge_api::job::Job;
 use forge_api::page;
 use forge_api::shard::{Shard, ShardState};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 
 const PAGE_SIZE: &str = "100";
@@ -71,7 +71,7 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(params): Query
     Ok(layout::page(&session, Page { title: &title, tab: "/jobs", command: &command, is_live, main }))
 }
 
-fn row(session: &Session, list_path: &str, shard: &Shard) -> Markup {
+fn row(session: &Session, list_path: &str, shard: &Shard) -> Html {
     let number = shard.id.rsplit('.').next().unwrap_or_default();
     html! {
         tr #{ "s" (number) } {

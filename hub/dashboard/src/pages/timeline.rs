@@ -10,7 +10,7 @@ use forge_api::readable::{counted, grouped};
 use forge_api::shard::Shard;
 use forge_api::{Problem, page, text};
 use forge_event::Timestamp;
-use maud::{Markup, html};
+use maud::{Html, html};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -79,7 +79,7 @@ pub async fn load(session: &Session, job: &Job) -> Result<Vec<Shard>, Problem> {
 
 /// Draws a job's timeline as a Gantt chart, with one row of attempts per agent. Returns `None` if there are no
 /// attempts.
-pub fn section(session: &Session, job: &Job, shards: &[Shard]) -> Option<Markup> {
+pub fn section(session: &Session, job: &Job, shards: &[Shard]) -> Option<Html> {
     let attempts: Vec<&Attempt> = shards.iter().flat_map(|shard| &shard.attempts).collect();
     let end_ms = |attempt: &&Attempt| attempt.finished_at.as_deref().map_or(session.clock.now.0, epoch_ms);
     let start = attempts.iter().map(|attempt| epoch_ms(&attempt.started_at)).min()?;

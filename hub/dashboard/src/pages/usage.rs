@@ -11,7 +11,7 @@ use forge_api::readable::{bytes, counted, grouped};
 use forge_api::resources::Resources;
 use forge_api::usage::{Measure, ProjectUsage, UserUsage, cpu_hours};
 use forge_charts::percent;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 /// CSS classes for the colors of other users in the capacity bars. Users beyond this number are merged into one
 /// segment.
@@ -82,7 +82,7 @@ fn name_of(user: &UserUsage) -> String {
 }
 
 /// Renders a gauge for each resource: how much is free, and who has the rest.
-pub fn capacity(usage: &ProjectUsage) -> Markup {
+pub fn capacity(usage: &ProjectUsage) -> Html {
     let shares = shares(usage);
     html! {
         @if usage.agent_count > 0 {
@@ -94,7 +94,7 @@ pub fn capacity(usage: &ProjectUsage) -> Markup {
 }
 
 /// Renders how much of one resource is free, with a stacked bar of who has the rest.
-fn gauge(usage: &ProjectUsage, measure: Measure, shares: &[Share]) -> Markup {
+fn gauge(usage: &ProjectUsage, measure: Measure, shares: &[Share]) -> Html {
     let shares = Vec::from_iter(shares.iter().filter(|share| measure.of(share.total()) > 0.0));
     let width = |share: &&Share| measure.of(share.total()) / measure.of(usage.capacity);
     html! {
@@ -121,7 +121,7 @@ fn gauge(usage: &ProjectUsage, measure: Measure, shares: &[Share]) -> Markup {
 
 /// Renders the table of waiting jobs and why they wait, or nothing if there are none. A row can stand for several
 /// similar jobs, and at most `rows_max` rows are shown.
-pub fn waiting(session: &Session, usage: &ProjectUsage, rows_max: usize) -> Markup {
+pub fn waiting(session: &Session, usage: &ProjectUsage, rows_max: usize) -> Html {
     let shown = || usage.waiting.iter().take(rows_max);
     let rows = shown().map(|job_set| {
         html! {
@@ -159,7 +159,7 @@ pub fn waiting(session: &Session, usage: &ProjectUsage, rows_max: usize) -> Mark
 }
 
 /// Renders each user's jobs, CPU-hours and storage. With `rows_max`, it is a summary with fewer columns.
-pub fn users(usage: &ProjectUsage, rows_max: Option<usize>) -> Markup {
+pub fn users(usage: &ProjectUsage, rows_max: Option<usize>) -> Html {
     let is_full = rows_max.is_none();
     let shown = &usage.users[..usage.users.len().min(rows_max.unwrap_or(usize::MAX))];
     let measures = if is_full { usage.measures().collect() } else { Vec::new() };
@@ -205,7 +205,7 @@ pub fn users(usage: &ProjectUsage, rows_max: Option<usize>) -> Markup {
 }
 
 /// Renders what is free on up to `rows_max` agents, or nothing if there are none.
-pub fn machines(usage: &ProjectUsage, rows_max: usize) -> Markup {
+pub fn machines(usage: &ProjectUsage, rows_max: usize) -> Html {
     let shown = &usage.agents[..usage.agents.len().min(rows_max)];
     let class = |measure: Measure| if measure == Measure::Memory { "num hide-sm" } else { "num" };
     let labels = Vec::from_iter(usage.measures().map(|measure| (format!("Free {}", measure.name()), class(measure))));
@@ -238,6 +238,6 @@ pub fn machines(usage: &ProjectUsage, rows_max: usize) -> Markup {
 }
 
 /// Renders a link to the rows that a table omits, if there are any.
-fn more_link(count: u64, noun: &str, url: &str) -> Markup {
+fn more_link(count: u64, noun: &str, url: &str) -> Html {
     html! { @if count > 0 { p class="intro" { (link(url, counted(count, noun))) } } }
 }

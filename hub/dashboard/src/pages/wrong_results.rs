@@ -7,7 +7,7 @@ use forge_api::agent::{Agent, TrustLevel};
 use forge_api::job::{Job, JobState};
 use forge_api::readable::counted;
 use forge_api::shard::Shard;
-use maud::{Markup, html};
+use maud::{Html, html};
 use std::collections::BTreeMap;
 
 /// Maximum number of agents that are named.
@@ -17,7 +17,7 @@ const AGENTS_MAX: usize = 3;
 ///
 /// `shards` are the ones that were loaded for the job's timeline. For a large job, they may not include the wrong
 /// attempts, and the notice then names no agent.
-pub async fn notice(session: &Session, job: &Job, shards: &[Shard]) -> Result<Markup, Problem> {
+pub async fn notice(session: &Session, job: &Job, shards: &[Shard]) -> Result<Html, Problem> {
     // The API reveals this number only once the job has ended.
     if job.wrong_results.unwrap_or(0) == 0 {
         return Ok(html! {});
@@ -53,7 +53,7 @@ pub async fn notice(session: &Session, job: &Job, shards: &[Shard]) -> Result<Ma
 
 /// Renders a paragraph on the wrong results that one agent has returned. If the viewer may see the agent, it also says
 /// whether the agent has been removed or quarantined.
-async fn culprit(session: &Session, job: &Job, id: &str, shards: &[&Shard]) -> Result<Markup, Problem> {
+async fn culprit(session: &Session, job: &Job, id: &str, shards: &[&Shard]) -> Result<Html, Problem> {
     let agent: Option<Agent> = session.api.get_if_allowed(format!("/v1/agents/{id}")).await?;
     let example = shards.last().map_or("", |shard| shard.id.as_str());
     let example_url = format!("/jobs/{}", example.replace('.', "/shards/"));

@@ -10,7 +10,7 @@ use forge_api::readable::{self, grouped};
 use forge_api::table::{self, Column, Role};
 use forge_api::text;
 use forge_tasks::command::number;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -132,7 +132,7 @@ pub struct Row {
 }
 
 /// Renders a tab for each state that has rows, which filters the table by it.
-pub fn state_tabs(view: &View, counts: &[(&str, u64)]) -> Markup {
+pub fn state_tabs(view: &View, counts: &[(&str, u64)]) -> Html {
     let tab = |name: &str, state: &str, count: u64| {
         let is_current = state == view.state && view.cause.is_empty();
         html! {
@@ -167,7 +167,7 @@ pub struct Table<'t> {
 
 impl Table<'_> {
     /// Renders the table, with notes on what it leaves out and links to the first and next pages.
-    pub fn render(&self, view: &View) -> Markup {
+    pub fn render(&self, view: &View) -> Html {
         // Show only the first few columns of each role. A column's rank is its position among those of its role.
         let rank =
             |index: usize| self.columns[..index].iter().filter(|other| other.role == self.columns[index].role).count();
@@ -223,7 +223,7 @@ impl Table<'_> {
     }
 
     /// Renders a heading that sorts by its column, or reverses the order if the table is already sorted by it.
-    fn heading(&self, view: &View, key: &str, name: &str, class: &str) -> Markup {
+    fn heading(&self, view: &View, key: &str, name: &str, class: &str) -> Html {
         let sort_key = if view.sort.is_empty() { self.noun } else { view.sort.as_str() };
         let is_sorted = key == sort_key;
         let direction = if view.is_descending() { "descending" } else { "ascending" };
@@ -242,7 +242,7 @@ impl Table<'_> {
 }
 
 /// Renders a cell. A text cell repeats its content as a tooltip.
-fn cell(Cell { text, .. }: &Cell, class: &str) -> Markup {
+fn cell(Cell { text, .. }: &Cell, class: &str) -> Html {
     html! {
         @if text.is_empty() {
             td class={ (class) " muted" } { (MISSING) }
@@ -254,7 +254,7 @@ fn cell(Cell { text, .. }: &Cell, class: &str) -> Markup {
 
 /// Renders a table in a region that scrolls sideways, also with the keyboard. A table with a column for each of the
 /// user's parameters may be wider than the page.
-fn scrollable(name: &str, content: Markup) -> Markup {
+fn scrollable(name: &str, content: Html) -> Html {
     html! { div class="scroll results" role="region" aria-label=(name) tabindex="0" { table { (content) } } }
 }
 

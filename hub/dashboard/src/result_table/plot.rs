@@ -5,7 +5,7 @@ use super::{Cell, Column, Role, Row, View, scrollable};
 use crate::components::MISSING;
 use forge_api::readable::{counted, rounded};
 use forge_charts::scatter::{Scatter, marker, mean};
-use maud::{Markup, html};
+use maud::{Html, html};
 use std::collections::BTreeSet;
 
 /// Maximum number of rows in a plot.
@@ -46,7 +46,7 @@ struct Figure<'s> {
 
 impl<'s> Sample<'s> {
     /// Renders the plot with its controls, or nothing if there is no parameter, no numeric column or only one row.
-    pub fn section(&self, view: &View) -> Markup {
+    pub fn section(&self, view: &View) -> Html {
         if self.rows.len() < 2 {
             return html! {};
         }
@@ -168,7 +168,7 @@ impl<'s> Sample<'s> {
     }
 
     /// Renders the menus that choose the axes. Hidden fields preserve the rest of the view.
-    fn form(&self, view: &View, axes: Axes) -> Markup {
+    fn form(&self, view: &View, axes: Axes) -> Html {
         let options = |columns: Vec<usize>| -> Vec<(&str, &str)> {
             columns
                 .into_iter()
@@ -194,7 +194,7 @@ impl<'s> Sample<'s> {
     }
 
     /// Renders a row for each x value of each series, with statistics of the y values there.
-    fn data_table(&self, axes: Axes, Figure { chart, names, .. }: &Figure<'_>) -> Markup {
+    fn data_table(&self, axes: Axes, Figure { chart, names, .. }: &Figure<'_>) -> Html {
         let x_text = |x: f64| chart.categories.get(x as usize).cloned().unwrap_or_else(|| rounded(x));
         let content = html! {
             thead {
@@ -225,7 +225,7 @@ impl<'s> Sample<'s> {
     }
 }
 
-fn menu(name: &str, label: &str, options: &[(&str, &str)], selected: &str) -> Markup {
+fn menu(name: &str, label: &str, options: &[(&str, &str)], selected: &str) -> Html {
     // A live update replaces a `select` only if its ID has changed. The ID therefore includes the selected position and
     // the number of options, which change when the first results add columns.
     let position = options.iter().position(|(value, _)| *value == selected).unwrap_or(0);

@@ -135,7 +135,8 @@ impl FromStr for Token {
 
 /// Encodes a value in the format of a token, with any prefix.
 pub fn encode_checked(prefix: &str, body: &impl Serialize) -> String {
-    let mut bytes = postcard::to_extend(body, alloc::vec![VERSION]).expect("tokens are serializable");
+    let mut bytes = alloc::vec![VERSION];
+    postcard::to_extend(body, &mut bytes).expect("tokens are serializable");
     let crc = checksum(prefix, &bytes);
     bytes.extend_from_slice(&crc.to_le_bytes());
     String::from(prefix) + &URL_SAFE_NO_PAD.encode(&bytes)

@@ -232,7 +232,7 @@ impl Newcomer<'_> {
         let mut link = self.transport.join(address, pin).await?;
         link.send(Bytes::copy_from_slice(&self.declaration.secret.proof().0)).await?;
         let frame = link.recv().await?.ok_or(io::ErrorKind::ConnectionReset)?;
-        postcard::from_bytes(&frame).map_err(io::Error::other)
+        super::decode_frame(&frame)
     }
 
     /// Asks each of `members` in turn to admit this node.

@@ -110,7 +110,7 @@ impl From<CommandError> for JoinError {
 /// [`JoinError`].
 pub async fn request(mut link: Link, request: JoinRequest) -> Result<JoinResponse, JoinError> {
     let link_error = |e: &dyn std::fmt::Display| JoinError::Link(e.to_string());
-    let frame = postcard::to_stdvec(&request).map_err(|error| link_error(&error))?;
+    let frame = postcard::to_vec(&request).map_err(|error| link_error(&error))?;
     let exchange = async {
         link.send(Bytes::from(frame)).await.map_err(|error| link_error(&error))?;
         link.recv()
@@ -120,12 +120,12 @@ pub async fn request(mut link: Link, request: JoinRequest) -> Result<JoinRespons
     };
     let frame =
         timeout(JOIN_TIMEOUT, exchange).await.map_err(|_| link_error(&"timed out waiting for a response"))??;
-    postcard::from_bytes::<Result<JoinResponse, JoinError>>(&frame).map_err(|error| link_error(&error))?
+    super::decode_frame::<Result<JoinResponse, JoinError>>(&frame).map_err(|error| link_error(&error))?
 }
 
 /// Sends the only frame of a response.
 pub(super) async fn respond(mut link: Link, response: &impl Serialize) {
-    if let Ok(frame) = postcard::to_stdvec(response) {
+    if let Ok(frame) = postcard::to_vec(response) {
         // The frame is still delivered after the link is dropped.
         let _ = timeout(FRAME_TIMEOUT, link.send(Bytes::from(frame))).await;
     }

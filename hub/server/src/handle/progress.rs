@@ -169,7 +169,7 @@ mod tests {
         table.merge(vec![report(0, 600, u64::MAX)]);
         let reports = table.reports();
         assert_eq!((reports.len(), reports.last()), (ATTEMPTS_MAX, Some(&report(0, 600, u64::MAX))));
-        let frame = postcard::to_stdvec(&reports).expect("reports serialize");
+        let frame = postcard::to_vec(&reports).expect("reports serialize");
         assert!(frame.len() < forge_network::FRAME_BYTES_MAX, "{} bytes", frame.len());
     }
 }

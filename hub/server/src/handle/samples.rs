@@ -106,7 +106,7 @@ mod tests {
         let all = (0..=SAMPLE_PAGE_MAX as u32).map(|task| sample(task, u64::MAX)).collect();
         samples.merge(all, SampleSource::Agent, Instant::now());
         let first = samples.page(None);
-        let frame = postcard::to_stdvec(&first).expect("samples serialize");
+        let frame = postcard::to_vec(&first).expect("samples serialize");
         assert!(frame.len() < forge_network::FRAME_BYTES_MAX, "{} bytes", frame.len());
         assert_eq!(samples.page(first.last().map(|last| last.lease)), [sample(0, u64::MAX)]);
     }

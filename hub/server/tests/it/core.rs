@@ -298,7 +298,7 @@ async fn search_skips_segments_without_a_match() {
     assert_eq!(forward, backward, "both directions yield the same ranges");
     let behind = hub.log().segments(EventIndex(0)).last().map_or(0, |last| last.last().0) + 1;
     let elsewhere = job().and([IndexKey::Type("agent.joined"), IndexKey::Type("agent.lost")]);
-    assert_eq!(history.event_ranges(EventIndex(0), elsewhere).collect::<Vec<_>>(), [behind..=u64::MAX]);
+    assert!(history.event_ranges(EventIndex(0), elsewhere).eq(std::iter::once(behind..=u64::MAX)));
     let of_provider = Search::default().and([IndexKey::Provider(provider)]);
     assert_eq!(history.event_ranges(EventIndex(0), of_provider).count(), 2, "its creation, and the unsealed tail");
     let one_of = job().and([IndexKey::Type("agent.joined"), IndexKey::Type("job.submitted")]);

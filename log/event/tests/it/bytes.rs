@@ -27,7 +27,7 @@ fn small_archive() -> Vec<u8> {
 /// Encodes a batch as `README.md` specifies, even if it is invalid.
 fn payload(batch: &EventBatch) -> Vec<u8> {
     let header = (batch.version.release, batch.expected, batch.at, batch.rules_version, batch.len());
-    postcard::to_allocvec(&(header, batch.elapsed, batch.salt, &batch.facts, &batch.decisions)).expect("serialize")
+    postcard::to_vec(&(header, batch.elapsed, batch.salt, &batch.facts, &batch.decisions)).expect("serialize")
 }
 
 proptest! {
@@ -130,8 +130,7 @@ fn spans_match_the_encoded_events() {
     let bytes = encode_batch(&batch);
     let (read, places, _) = decode_with_spans(&bytes).expect("decode");
     assert_eq!(read, batch);
-    let written: Vec<Vec<u8>> =
-        batch.events().map(|(_, event)| postcard::to_allocvec(event).expect("serialize")).collect();
+    let written: Vec<Vec<u8>> = batch.events().map(|(_, event)| postcard::to_vec(event).expect("serialize")).collect();
     assert!(places.events(&bytes).eq(written));
 }
 

@@ -7,7 +7,7 @@ const MARKER: &str = "<!-- generated -->\n";
 #[test]
 fn codes_are_stored_by_name() {
     for (code, _) in FailureCode::SECTIONS.iter().flat_map(|(_, codes)| *codes) {
-        let stored = postcard::to_allocvec(code).expect("a code can be encoded");
+        let stored = postcard::to_vec(code).expect("a code can be encoded");
         assert_eq!(postcard::from_bytes(&stored), Ok(code.name()));
         assert_eq!(postcard::from_bytes(&stored), Ok(*code));
     }

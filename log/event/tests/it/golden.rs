@@ -34,14 +34,14 @@ fn events_match_the_golden_file() {
     let types: Vec<&str> = Event::TYPES.iter().map(|(name, _)| *name).collect();
     assert_eq!(names, types, "every event type needs a sample");
     let values: Vec<_> =
-        samples.iter().map(|e| (e.name().to_string(), postcard::to_allocvec(e).expect("serialize"))).collect();
+        samples.iter().map(|e| (e.name().to_string(), postcard::to_vec(e).expect("serialize"))).collect();
     compare("events.txt", &values);
 }
 
 #[test]
 fn events_round_trip() {
     for event in samples::events() {
-        let bytes = postcard::to_allocvec(&event).expect("serialize");
+        let bytes = postcard::to_vec(&event).expect("serialize");
         assert_eq!(postcard::from_bytes(&bytes), Ok(event));
     }
 }

@@ -23,7 +23,7 @@ const FIELDS_MAX: usize = 1024;
 pub const TEXT_BYTES_MAX: u64 = 2 << 30;
 /// Bytes read at a time. Must be even, so that a chunk never splits a UTF-16 code unit.
 const CHUNK_BYTES: u64 = 256 * 1024;
-const SEPARATORS: [u8; 4] = [b',', b';', b'\t', b'|'];
+const SEPARATORS: [u8; 4] = *b",;\t|";
 /// Sentinels for missing values.
 const MISSING: [f64; 3] = [-99.0, -999.0, -9999.0];
 const MISSING_WORDS: [&str; 8] = ["nan", "na", "n/a", "#n/a", "nat", "null", "none", "-"];

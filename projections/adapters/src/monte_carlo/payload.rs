@@ -33,7 +33,7 @@ pub struct Payload {
 impl Payload {
     /// Encodes the payload for an agent.
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_allocvec(self).expect("payloads are serializable")
+        postcard::to_vec(self).expect("payloads are serializable")
     }
 
     /// Decodes a payload. Returns `None` if it is malformed or a kernel could not run it.

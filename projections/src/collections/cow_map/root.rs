@@ -10,6 +10,7 @@ use crate::digest::digest_of;
 use crate::random::Random;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
+use core::convert::Infallible;
 use forge_event::Digest;
 use postcard::ser_flavors::Flavor;
 use serde::Serialize;
@@ -86,13 +87,15 @@ pub(super) fn starts_group(key: &impl Serialize) -> bool {
     struct Fnv(u64);
     impl Flavor for Fnv {
         type Output = u64;
+        type PushError = Infallible;
+        type FinalizeError = Infallible;
 
-        fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+        fn try_push(&mut self, byte: u8) -> Result<(), Infallible> {
             self.0 = (self.0 ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
             Ok(())
         }
 
-        fn finalize(self) -> postcard::Result<u64> {
+        fn finalize(self) -> Result<u64, Infallible> {
             Ok(self.0)
         }
     }

@@ -5,7 +5,7 @@ use super::*;
 use alloc::collections::{BTreeMap, BTreeSet};
 
 fn reloaded(map: &CowMap<u32, u32>) -> CowMap<u32, u32> {
-    postcard::from_bytes(&postcard::to_allocvec(map).expect("encodes")).expect("decodes")
+    postcard::from_bytes(&postcard::to_vec(map).expect("encodes")).expect("decodes")
 }
 
 #[test]

@@ -205,7 +205,7 @@ impl<'t> Records<'t> {
         let count =
             |delimiter: &u8| header.split('"').step_by(2).flat_map(str::bytes).filter(|byte| byte == delimiter).count();
         // In a tie, `max_by_key` returns the last candidate, so commas are preferred.
-        let delimiter = [b'\t', b';', b','].into_iter().max_by_key(count).unwrap_or(b',');
+        let delimiter = b"\t;,".iter().copied().max_by_key(count).unwrap_or(b',');
         let reader = ReaderBuilder::new().delimiter(delimiter).build();
         Records { reader, rest: text, line: 1, fields: vec![0; ROW_BYTES_MAX], ends: vec![0; FIELDS_MAX] }
     }

@@ -78,7 +78,7 @@ fn state_does_not_grow_as_tasks_finish() {
                 hub.batch(vec![hub.signed(agent, hub.leader.position(agent))]).unwrap();
             }
         }
-        postcard::to_allocvec(&hub.leader.world).expect("the state should serialize").len()
+        postcard::to_vec(&hub.leader.world).expect("the state should serialize").len()
     };
     let early = size_after(200);
     let late = size_after(200 + 1024);

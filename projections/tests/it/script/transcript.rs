@@ -213,7 +213,7 @@ impl Runner {
             }
             ["blobs", "of", name] => self.blobs_of(self.projects[name]),
             ["size"] => {
-                let bytes = postcard::to_allocvec(world).expect("the state should serialize").len();
+                let bytes = postcard::to_vec(world).expect("the state should serialize").len();
                 format!("the state takes less than {} KiB", (bytes / 1024 + 1).next_power_of_two())
             }
             ["cost", "of", name] => {

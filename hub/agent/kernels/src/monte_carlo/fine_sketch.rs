@@ -120,7 +120,7 @@ mod tests {
             );
         }
         assert_eq!(whole.clone().merged(&filled(&[2e6, 2.01e6]).expect("clustered values")), None);
-        let bytes = postcard::to_allocvec(&whole).expect("serializable");
+        let bytes = postcard::to_vec(&whole).expect("serializable");
         assert_eq!(postcard::from_bytes::<FineSketch>(&bytes), Ok(whole));
     }
 }

@@ -9,7 +9,7 @@ use forge_api::job::Job;
 use forge_api::readable::{counted, grouped};
 use forge_api::set_aside::AgentFailure;
 use forge_api::task::{Cause, FailureGroup, TaskSummary};
-use maud::{Markup, html};
+use maud::{Html, html};
 use std::cmp::Reverse;
 
 /// Maximum number of failure groups (exit codes, signals or exception types) that are listed for one cause of failure.
@@ -19,7 +19,7 @@ const EXAMPLES_MAX: usize = 5;
 
 /// Renders a job's failed tasks grouped by cause. Each cause has links to its tasks, a retry button or advice and, if
 /// the program itself failed, the end of one task's stderr.
-pub async fn section(session: &Session, job: &Job, summary: &TaskSummary, retry: &Retry<'_>, view: &View) -> Markup {
+pub async fn section(session: &Session, job: &Job, summary: &TaskSummary, retry: &Retry<'_>, view: &View) -> Html {
     let groups_of = |cause: Cause| summary.failures.iter().filter(|group| group.cause == cause).collect::<Vec<_>>();
     let task_count = |groups: &[&FailureGroup]| groups.iter().map(|group| group.count).sum::<u64>();
     let mut causes_most_common_first: Vec<_> = Cause::ALL.into_iter().map(|cause| (cause, groups_of(cause))).collect();
@@ -78,7 +78,7 @@ pub async fn section(session: &Session, job: &Job, summary: &TaskSummary, retry:
 
 /// Renders two sections: the failures that still await a rerun on another machine, and the agents that get no more of
 /// the job's tasks for now because tasks failed only on them.
-pub async fn agent_sections(session: &Session, job: &str, summary: &TaskSummary) -> Markup {
+pub async fn agent_sections(session: &Session, job: &str, summary: &TaskSummary) -> Html {
     let provisional = agent_errors(session, job, &summary.provisional_failures).await;
     let set_aside = agent_errors(session, job, &summary.set_aside).await;
     html! {
@@ -103,7 +103,7 @@ pub async fn agent_sections(session: &Session, job: &str, summary: &TaskSummary)
 
 /// Renders a list of agents, each with the error of a task that failed on it. The first few also show the end of that
 /// task's stderr.
-async fn agent_errors(session: &Session, job: &str, failures: &[AgentFailure]) -> Markup {
+async fn agent_errors(session: &Session, job: &str, failures: &[AgentFailure]) -> Html {
     let mut items = Vec::new();
     for AgentFailure { machine, task, attempt, detail, .. } in failures {
         let excerpt = if items.len() < EXAMPLES_MAX {
@@ -122,7 +122,7 @@ async fn agent_errors(session: &Session, job: &str, failures: &[AgentFailure]) -
 }
 
 /// Renders how a group of tasks failed, with links to the first few of them.
-fn group_line(job: &str, group: &FailureGroup) -> Markup {
+fn group_line(job: &str, group: &FailureGroup) -> Html {
     let examples = &group.tasks[..group.tasks.len().min(EXAMPLES_MAX)];
     let more = group.count.saturating_sub(examples.len() as u64);
     html! {

@@ -12,7 +12,7 @@ use forge_api::task::{Task, TaskState};
 use forge_api::task_log::{LogChunk, LogSource, LogStream};
 use forge_api::{Code, Problem, text};
 use futures::{StreamExt, TryStreamExt, stream};
-use maud::{Markup, html};
+use maud::{Html, html};
 use std::io;
 
 /// How much of the end of a log a task's page shows.
@@ -91,7 +91,7 @@ pub async fn end_of_stderr(session: &Session, job: &str, task: u32, attempt: Opt
 }
 
 /// Renders the end of one of a task's streams.
-pub async fn section(session: &Session, job: &str, task: &Task, stream: LogStream) -> Markup {
+pub async fn section(session: &Session, job: &str, task: &Task, stream: LogStream) -> Html {
     let tail = tail(&session.api, &api_path(job, task.task), stream, None, TAIL_BYTES_MAX).await;
     let name = stream.name();
     let is_running = task.state == TaskState::Running;

@@ -18,7 +18,7 @@ use forge_api::{Code, Problem, text};
 use forge_event::FailureCode;
 use forge_tasks::command::{Axis, Spec, TaskOptions};
 use forge_tasks::python;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use serde_json::json;
 
@@ -50,7 +50,7 @@ impl<'j> Command<'j> {
     }
 
     /// Renders the command line and the values of its parameters, or the function and how to get its values.
-    pub fn line(&self) -> Markup {
+    pub fn line(&self) -> Html {
         if let Some(python) = &self.python {
             return function(self.job, python);
         }
@@ -65,7 +65,7 @@ impl<'j> Command<'j> {
     }
 
     /// Renders the number of tasks in each state, as figures and as a bar. `elapsed` is the job's age or duration.
-    pub fn progress(&self, view: &View, elapsed: String) -> Markup {
+    pub fn progress(&self, view: &View, elapsed: String) -> Html {
         let TaskProgress { total, queued, running, succeeded, failed, cancelled, reused } = self.counts;
         let is_final = self.job.state.is_final();
         let count_link = |state: &str, class: &str, count: u64| {
@@ -134,7 +134,7 @@ impl<'j> Command<'j> {
     }
 
     /// Renders the header's button that runs the unsuccessful tasks again, if there are any.
-    pub fn retry_menu(&self) -> Option<Markup> {
+    pub fn retry_menu(&self) -> Option<Html> {
         let has_unsuccessful = self.counts.failed + self.counts.cancelled > 0;
         has_unsuccessful.then(|| self.retry().menu(self.counts))
     }
@@ -145,7 +145,7 @@ impl<'j> Command<'j> {
 
     /// Renders a job's tasks: its failures, a plot and a table. If the job has only one task, that task's details are
     /// shown instead.
-    pub async fn tasks(&self, session: &Session, view: &View) -> Markup {
+    pub async fn tasks(&self, session: &Session, view: &View) -> Html {
         let summary = match &self.summary {
             _ if self.counts.total == 0 => return html! {},
             Ok(summary) => summary,
@@ -214,7 +214,7 @@ impl<'j> Command<'j> {
 }
 
 /// Renders a section that could not be loaded.
-fn unavailable(id: &str, heading: &str, problem: &Problem, view: &View) -> Markup {
+fn unavailable(id: &str, heading: &str, problem: &Problem, view: &View) -> Html {
     html! {
         section id=(id) {
             h2 { (heading) }
@@ -252,7 +252,7 @@ fn command_line(argv: &[String]) -> String {
 }
 
 /// Renders a Python job's function, and the code that fetches its values.
-fn function(job: &Job, spec: &python::Spec) -> Markup {
+fn function(job: &Job, spec: &python::Spec) -> Html {
     html! {
         div #command {
             pre tabindex="0" { (display_text(spec.name.as_deref().unwrap_or("unnamed function"))) }
@@ -266,7 +266,7 @@ fn function(job: &Job, spec: &python::Spec) -> Markup {
 }
 
 /// Renders a parameter with the values that it takes.
-fn axis(axis: &Axis) -> Markup {
+fn axis(axis: &Axis) -> Html {
     html! {
         @match axis {
             Axis::Values { name, values } => { code { (name) } " = " (display_text(&readable::value(&json!(values)))) }

@@ -10,7 +10,7 @@ use forge_api::{Code, Problem};
 use forge_event::DurationMs;
 use forge_spec::fields::duration;
 use forge_tasks::command::Spec;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::{Value, json};
 
 /// A per-task limit (memory, time or disk space), as a field of the form that retries a job.
@@ -73,7 +73,7 @@ impl<'j> Retry<'j> {
     }
 
     /// Renders a button that opens the form, in which the limits can be changed.
-    pub fn menu(&self, counts: TaskProgress) -> Markup {
+    pub fn menu(&self, counts: TaskProgress) -> Html {
         let content = html! {
             input type="hidden" name="failed_only" value="true";
             p {
@@ -96,7 +96,7 @@ impl<'j> Retry<'j> {
     /// `cause` is an exceeded limit that can be raised.
     ///
     /// It raises the other exceeded limits too, because a retry runs all failed tasks.
-    pub fn button(&self, cause: Cause) -> Option<Markup> {
+    pub fn button(&self, cause: Cause) -> Option<Html> {
         let raised = || self.limits.iter().filter(|limit| limit.raised_to.is_some());
         if !raised().any(|limit| limit.cause == cause) {
             return None;

@@ -23,7 +23,7 @@ use forge_api::task_log::LogStream;
 use forge_api::task_verification::Assurance;
 use forge_api::tree::FileEntry;
 use forge_api::{Problem, text};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 use tokio::time::timeout;
@@ -79,7 +79,7 @@ pub async fn show(session: Session, Path((id, number)): Path<(String, String)>) 
 }
 
 /// Renders everything about a task but its heading.
-pub async fn details(session: &Session, job: &Job, task: &Task) -> Markup {
+pub async fn details(session: &Session, job: &Job, task: &Task) -> Html {
     let log = |stream| logs::section(session, &job.id, task, stream);
     let (stdout, stderr) = tokio::join!(log(LogStream::Stdout), log(LogStream::Stderr));
     // If the history is slow or unreadable, the page does without it, and only links to it.
@@ -162,7 +162,7 @@ fn measurements(session: &Session, job: &Job, task: &Task) -> Properties {
 }
 
 /// Renders why a task failed and which of its files were discarded, where either applies.
-fn problems(job: &Job, task: &Task) -> Markup {
+fn problems(job: &Job, task: &Task) -> Html {
     html! {
         @if let Some(cause) = task.cause {
             section #cause class="failure" {
@@ -222,7 +222,7 @@ fn live_stats(live: &LiveUsage) -> Properties {
 }
 
 /// Renders a task's last checkpoint, or nothing if it has none.
-async fn checkpoint(session: &Session, job: &Job, task: &Task) -> Markup {
+async fn checkpoint(session: &Session, job: &Job, task: &Task) -> Html {
     let Some(last) = &task.checkpoint else { return html! {} };
     let page = format!("/jobs/{}/tasks/{}", job.id, task.task);
     let saved_files = session.api.get::<Task>(format!("/v1{page}?checkpoint=true")).await;
@@ -248,7 +248,7 @@ fn clean(written: &str) -> String {
 }
 
 /// Renders parameters or fields at full precision, or nothing if there are none.
-fn values(id: &str, heading: &str, values: &Map<String, Value>) -> Markup {
+fn values(id: &str, heading: &str, values: &Map<String, Value>) -> Html {
     let mut rows = Properties::new();
     for (name, value) in values {
         let text = match value {

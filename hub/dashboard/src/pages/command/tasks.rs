@@ -12,7 +12,7 @@ use forge_api::readable::{counted, grouped};
 use forge_api::table::{self, Role};
 use forge_api::task::{SCAN_TASKS_MAX, Task, TaskSummary};
 use forge_api::{Code, Problem};
-use maud::{Markup, html};
+use maud::{Html, html};
 use std::time::Duration;
 use tokio::time::timeout;
 
@@ -48,7 +48,7 @@ impl<'s> Listing<'s> {
     }
 
     /// Renders one page of the tasks that the view selects.
-    pub async fn table(&self, session: &Session, view: &View) -> Result<Markup, Problem> {
+    pub async fn table(&self, session: &Session, view: &View) -> Result<Html, Problem> {
         let limit = PAGE_SIZE.to_string();
         let paging_query =
             [("sort", &*view.sort), ("order", &view.order), ("limit", &limit), ("page_token", &view.page)];
@@ -103,7 +103,7 @@ impl<'s> Listing<'s> {
     }
 
     /// Plots the tasks that have succeeded, or a sample of them.
-    pub async fn plot(&self, session: &Session, view: &View) -> Result<Markup, Problem> {
+    pub async fn plot(&self, session: &Session, view: &View) -> Result<Html, Problem> {
         let total = self.summary.counts.total;
         let succeeded = self.summary.counts.succeeded;
         if succeeded < 2 || self.columns.all.iter().all(|column| column.role != Role::Parameter) {

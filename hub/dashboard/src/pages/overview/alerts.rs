@@ -10,7 +10,7 @@ use forge_api::project::Project;
 use forge_api::readable::counted;
 use forge_api::{Problem, page};
 use forge_event::Permission;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 /// The overview shows a "Low balance" alert if the project has fewer available credits than this.
 const CREDITS_MIN: f64 = 1.0;
@@ -53,7 +53,7 @@ impl Incidents {
         self.listed.len() as u64 + self.unlisted_count
     }
 
-    pub fn section(&self, session: &Session) -> Markup {
+    pub fn section(&self, session: &Session) -> Html {
         html! {
             @if !self.listed.is_empty() {
                 section #incidents {
@@ -69,7 +69,7 @@ impl Incidents {
 }
 
 /// Renders what the viewer has to do: pay providers, review earnings, or obtain credits. Usually there is nothing.
-pub async fn actions_needed(session: &Session, project: &Project) -> Result<Markup, Problem> {
+pub async fn actions_needed(session: &Session, project: &Project) -> Result<Html, Problem> {
     let mut alerts = Vec::new();
     if session.may_change(Permission::OperateCluster) {
         let payouts: Vec<Payout> = session.api.all("/v1/payouts?state=pending").await?;
@@ -91,7 +91,7 @@ pub async fn actions_needed(session: &Session, project: &Project) -> Result<Mark
     Ok(html! { @if !alerts.is_empty() { section #actions { h2 { "Action needed" } (list(session, &alerts)) } } })
 }
 
-fn list(session: &Session, alerts: &[Alert]) -> Markup {
+fn list(session: &Session, alerts: &[Alert]) -> Html {
     html! {
         ul class="alerts summary" {
             @for alert in alerts {

@@ -8,7 +8,7 @@ use crate::session::Session;
 use forge_api::job::{Job, JobState, JobSummary};
 use forge_api::readable::counted;
 use forge_api::{Problem, page};
-use maud::{Markup, html};
+use maud::{Html, html};
 use std::collections::BTreeSet;
 
 /// Maximum number of active jobs, and of results, that are listed.
@@ -43,7 +43,7 @@ impl RecentJobs {
     }
 
     /// Renders the tables of active jobs and of recent results, or a hint if the project has no jobs yet.
-    pub fn sections(&self, session: &Session) -> Markup {
+    pub fn sections(&self, session: &Session) -> Html {
         // A group can have running, waiting and finished jobs, and is listed once.
         let mut active_ids = BTreeSet::new();
         let mut active = Vec::from_iter(self.active.iter().map(|job| JobRow::of(session, job)));
@@ -70,7 +70,7 @@ impl RecentJobs {
 }
 
 /// Renders the active jobs, with a link to the `unlisted` ones that did not fit.
-fn active_section(session: &Session, active: &[JobRow<'_>], unlisted: u64) -> Markup {
+fn active_section(session: &Session, active: &[JobRow<'_>], unlisted: u64) -> Html {
     html! {
         section #active {
             div class="row between" { h2 { "Active jobs" } a href="/jobs" { "All jobs" } }
@@ -85,7 +85,7 @@ fn active_section(session: &Session, active: &[JobRow<'_>], unlisted: u64) -> Ma
 
 /// Renders a table of active or of finished jobs. The array has the headings of the three columns whose names differ
 /// between those two tables.
-fn job_table(session: &Session, jobs: &[JobRow<'_>], [summary, duration, time]: [&str; 3]) -> Markup {
+fn job_table(session: &Session, jobs: &[JobRow<'_>], [summary, duration, time]: [&str; 3]) -> Html {
     let columns = [
         ("Job", "name"),
         ("State", "state"),

@@ -26,7 +26,7 @@ use forge_api::readable::{counted, grouped};
 use forge_api::usage::ProjectUsage;
 use forge_event::Permission;
 use jobs::RecentJobs;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 /// Maximum number of waiting jobs, of users and of agents that are listed.
 const USAGE_ROWS_MAX: usize = 5;
@@ -45,7 +45,7 @@ pub async fn show(session: Session) -> PageResult {
 }
 
 /// Renders the whole network, and below it the jobs of the selected project.
-async fn for_operator(session: &Session, project: &Project) -> Result<Markup, Problem> {
+async fn for_operator(session: &Session, project: &Project) -> Result<Html, Problem> {
     let summary: ClusterSummary = session.api.get_cached("/v1/cluster/summary", &session.key.id).await?;
     // The nodes' health and recent activity are observed by this node and are not in the log, so a historical view
     // lacks them.
@@ -83,7 +83,7 @@ async fn for_operator(session: &Session, project: &Project) -> Result<Markup, Pr
 }
 
 /// Renders one project: what is free, what is waiting and why, who is using the rest, and its jobs.
-async fn for_member(session: &Session, project: &Project) -> Result<Markup, Problem> {
+async fn for_member(session: &Session, project: &Project) -> Result<Html, Problem> {
     let actions_needed = alerts::actions_needed(session, project).await?;
     let usage = usage::load(session).await?;
     let jobs = RecentJobs::load(session).await?;
@@ -104,7 +104,7 @@ async fn for_member(session: &Session, project: &Project) -> Result<Markup, Prob
 ///
 /// A job's state does not tell whether it is waiting: a `running` job may have thousands of queued tasks. So the count
 /// comes from the same response as the table of waiting jobs, and the two always agree.
-fn queue_details(session: &Session, project: &Project, jobs: &RecentJobs, usage: &ProjectUsage) -> Markup {
+fn queue_details(session: &Session, project: &Project, jobs: &RecentJobs, usage: &ProjectUsage) -> Html {
     html! {
         span #queue {
             (counted(jobs.active_count, "active job"))

@@ -12,7 +12,7 @@ use forge_api::cluster_summary::{ClusterSummary, CreditSummary, FleetSize, WorkS
 use forge_api::readable::{counted, credits, grouped, rounded_to};
 use forge_event::Permission;
 use forge_spec::results::report::Table;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 /// The number of per-minute entries in a node's activity history, once the node has been running for at least an hour.
 const FULL_HOUR: usize = 60;
@@ -24,7 +24,7 @@ pub fn sections(
     summary: &ClusterSummary,
     cluster: Option<&Cluster>,
     activity: Option<&Activity>,
-) -> Markup {
+) -> Html {
     html! {
         div class="two-columns" {
             @if let Some(cluster) = cluster { (nodes(cluster)) }
@@ -45,7 +45,7 @@ pub fn sections(
 }
 
 /// Renders a card for each node, with the leader marked.
-fn nodes(cluster: &Cluster) -> Markup {
+fn nodes(cluster: &Cluster) -> Html {
     html! {
         section #nodes {
             div class="row between" {
@@ -66,8 +66,8 @@ fn nodes(cluster: &Cluster) -> Markup {
 }
 
 /// Renders the number of shards at each step on their way through the hub.
-fn work(session: &Session, work: &WorkSummary, activity: Option<&Activity>) -> Markup {
-    let step = |name: &str, count: u64, note: Markup| html! { li { small { (name) } strong { (grouped(count)) } small { (note) } } };
+fn work(session: &Session, work: &WorkSummary, activity: Option<&Activity>) -> Html {
+    let step = |name: &str, count: u64, note: Html| html! { li { small { (name) } strong { (grouped(count)) } small { (note) } } };
     html! {
         section #work {
             h2 { "Shards" }
@@ -85,14 +85,14 @@ fn work(session: &Session, work: &WorkSummary, activity: Option<&Activity>) -> M
 
 /// Renders the period that the activity figures cover: "in the last hour", or "since" a time if the node started less
 /// than an hour ago.
-fn period(session: &Session, activity: &Activity) -> Markup {
+fn period(session: &Session, activity: &Activity) -> Html {
     match activity.data.first() {
         Some(first) if activity.data.len() < FULL_HOUR => html! { "since " (session.clock.minutes(&first.at)) },
         _ => html! { "in the last hour" },
     }
 }
 
-fn regions(session: &Session, summary: &ClusterSummary) -> Markup {
+fn regions(session: &Session, summary: &ClusterSummary) -> Html {
     let rows = summary.regions.iter().map(|region| {
         html! {
             tr {
@@ -124,7 +124,7 @@ fn regions(session: &Session, summary: &ClusterSummary) -> Markup {
     }
 }
 
-fn providers(session: &Session, summary: &ClusterSummary) -> Markup {
+fn providers(session: &Session, summary: &ClusterSummary) -> Html {
     let may_open = session.may(Permission::InspectAgents);
     let mut columns = vec![("Provider", ""), ("Agents", "num"), ("Busy CPUs", "num")];
     if session.shows_credits() {
@@ -162,7 +162,7 @@ fn providers(session: &Session, summary: &ClusterSummary) -> Markup {
 }
 
 /// Renders the cells with the number of agents and of busy CPUs.
-fn fleet_cells(fleet: FleetSize) -> Markup {
+fn fleet_cells(fleet: FleetSize) -> Html {
     html! {
         td class="num" { (grouped(fleet.agents)) }
         td class="num" {
@@ -179,7 +179,7 @@ fn fleet_cells(fleet: FleetSize) -> Markup {
 }
 
 /// Charts the shards per second in each complete minute.
-fn throughput(activity: &Activity) -> Markup {
+fn throughput(activity: &Activity) -> Html {
     // The last minute is still in progress.
     let minutes = &activity.data[..activity.data.len().saturating_sub(1)];
     let rates: Vec<f64> = minutes.iter().map(|minute| minute.shards as f64 / 60.0).collect();
@@ -199,7 +199,7 @@ fn throughput(activity: &Activity) -> Markup {
 }
 
 /// Renders what the checks of results have found.
-fn checks(session: &Session, activity: &Activity) -> Markup {
+fn checks(session: &Session, activity: &Activity) -> Html {
     let mut total = CheckOutcomes::default();
     for outcomes in activity.data.iter().filter_map(|minute| minute.checks) {
         total += outcomes;
@@ -221,7 +221,7 @@ fn checks(session: &Session, activity: &Activity) -> Markup {
     }
 }
 
-fn credit_totals(totals: &CreditSummary) -> Markup {
+fn credit_totals(totals: &CreditSummary) -> Html {
     let forfeited = credits(&totals.forfeited);
     let rows = Properties::new()
         .add("Spent by projects", credits(&totals.spent))

@@ -59,7 +59,7 @@ async fn run(transport: Arc<dyn Transport>, mut role: watch::Receiver<Role>, mut
 
 /// Routes the responses in a frame to their callers. Returns `None` if the frame is malformed.
 fn deliver(frame: Bytes, waiting: &mut Waiting) -> Option<()> {
-    for NumberedResponse { number, response } in items::<NumberedResponse>(&frame).ok()? {
+    for NumberedResponse { number, response } in items::<NumberedResponse>(&frame)? {
         if let Some(caller) = waiting.remove(&number) {
             let _ = caller.send(response);
         }
@@ -114,7 +114,7 @@ async fn exchange(
             }
             number += 1;
             let numbered = NumberedCommand { number, command: forward.command };
-            match postcard::to_stdvec(&numbered) {
+            match postcard::to_vec(&numbered) {
                 Ok(bytes) => {
                     frame.extend_from_slice(&bytes);
                     waiting.insert(number, forward.response);

@@ -160,13 +160,13 @@ struct NumberedResponse {
     response: CommandResult,
 }
 
-/// Decodes a frame of concatenated postcard values.
-fn items<T: serde::de::DeserializeOwned>(mut frame: &[u8]) -> Result<Vec<T>, postcard::Error> {
+/// Decodes a frame of concatenated postcard values. Returns `None` if it is malformed.
+fn items<T: serde::de::DeserializeOwned>(mut frame: &[u8]) -> Option<Vec<T>> {
     let mut items = Vec::new();
     while !frame.is_empty() {
-        let (item, rest) = postcard::take_from_bytes(frame)?;
+        let (item, rest) = postcard::take_from_bytes(frame).ok()?;
         items.push(item);
         frame = rest;
     }
-    Ok(items)
+    Some(items)
 }

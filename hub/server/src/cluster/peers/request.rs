@@ -2,6 +2,7 @@
 
 use super::{Announcement, Peers, REQUEST, RunId, Verdict};
 use crate::clock::Clock;
+use crate::cluster::decode_frame;
 use crate::cluster::topology::Report;
 use crate::handle::BlobHealth;
 use bytes::Bytes;
@@ -180,11 +181,10 @@ pub struct NoResponse {
 
 /// Sends one request on a new link and reads its response.
 async fn exchange(mut link: Link, request: PeerRequest) -> io::Result<PeerResponse> {
-    let invalid_data = |e: postcard::Error| io::Error::new(io::ErrorKind::InvalidData, e);
     link.send(Bytes::from_static(REQUEST)).await?;
-    link.send(Bytes::from(postcard::to_stdvec(&request).map_err(invalid_data)?)).await?;
+    link.send(Bytes::from(postcard::to_vec(&request).map_err(io::Error::other)?)).await?;
     let frame = link.recv().await?.ok_or(io::ErrorKind::UnexpectedEof)?;
-    postcard::from_bytes(&frame).map_err(invalid_data)
+    decode_frame(&frame)
 }
 
 /// Fetches a node's [`NodeInfo`].
@@ -232,7 +232,7 @@ pub(super) async fn serve(peers: &Peers, from: NodeId, mut link: Link) {
         Ok(PeerRequest::Reports) => PeerResponse::Reports(peers.topology().reports().cloned().collect()),
         Err(_) => return,
     };
-    if let Ok(frame) = postcard::to_stdvec(&reply) {
+    if let Ok(frame) = postcard::to_vec(&reply) {
         let sending = async {
             link.send(Bytes::from(frame)).await?;
             // Wait for the peer to close the link, which it does once it has read the response.

@@ -39,7 +39,7 @@ async fn commands(hub: Hub, link: Link) {
                 let mut next = Some(first);
                 while let Some((number, response)) = next {
                     in_flight_count -= 1;
-                    let Ok(bytes) = postcard::to_stdvec(&NumberedResponse { number, response }) else { return };
+                    let Ok(bytes) = postcard::to_vec(&NumberedResponse { number, response }) else { return };
                     frame.extend_from_slice(&bytes);
                     // One commit completes many commands, so batch their responses.
                     next = if frame.len() < FRAME_BYTES { completed.try_recv().ok() } else { None };
@@ -50,7 +50,7 @@ async fn commands(hub: Hub, link: Link) {
             }
             frame = receiver.recv(), if in_flight_count < FORWARDED_MAX => {
                 let Ok(Some(frame)) = frame else { return };
-                let Ok(commands) = items::<NumberedCommand>(&frame) else { return };
+                let Some(commands) = items::<NumberedCommand>(&frame) else { return };
                 if commands.len() > FRAME_COMMANDS_MAX {
                     return;
                 }

@@ -8,6 +8,7 @@
 
 use super::request::RESPONSE_TIMEOUT;
 use super::{Peers, UPGRADE_CHECK};
+use crate::cluster::decode_frame;
 use crate::cluster::installed::Trial;
 use crate::handle::COMMAND_TIMEOUT;
 use bytes::Bytes;
@@ -135,13 +136,13 @@ async fn open(peers: &Peers, node: NodeId) -> io::Result<Link> {
 }
 
 async fn send(link: &mut Link, message: impl Serialize) -> io::Result<()> {
-    let frame = postcard::to_stdvec(&message).map_err(io::Error::other)?;
+    let frame = postcard::to_vec(&message).map_err(io::Error::other)?;
     timeout(RESPONSE_TIMEOUT, link.send(frame.into())).await?
 }
 
 async fn receive<T: DeserializeOwned>(link: &mut Link, within: Duration) -> io::Result<T> {
     let frame = timeout(within, link.recv()).await??.ok_or(io::ErrorKind::UnexpectedEof)?;
-    postcard::from_bytes(&frame).map_err(io::Error::other)
+    decode_frame(&frame)
 }
 
 fn no_response(error: io::Error) -> String {

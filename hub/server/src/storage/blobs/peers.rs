@@ -78,12 +78,12 @@ pub(super) enum BlobResponse {
     Arriving,
 }
 
-fn invalid_data(what: &'static str) -> io::Error {
+pub(super) fn invalid_data(what: &'static str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
 
 pub(super) async fn send_message<T: Serialize>(link: &mut Link, message: &T) -> io::Result<()> {
-    let frame = postcard::to_stdvec(message).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+    let frame = postcard::to_vec(message).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
     timeout(FRAME_TIMEOUT, link.send(Bytes::from(frame))).await?
 }
 

@@ -8,7 +8,9 @@
 //! The connection between two nodes of a relay carries, in this order: the sender's offer, the receiver's acceptance,
 //! the list of nodes that the relay has not reached yet, the data, and an empty frame that marks the end.
 
-use super::peers::{BlobRequest, BlobResponse, FRAME_BYTES, FRAME_TIMEOUT, recv_frame, recv_response, send_message};
+use super::peers::{
+    BlobRequest, BlobResponse, FRAME_BYTES, FRAME_TIMEOUT, invalid_data, recv_frame, recv_response, send_message,
+};
 use super::{BlobDir, BlobStore, Partial, Prefix, UploadError, transfer};
 use bytes::Bytes;
 use forge_event::{Digest, NodeId};
@@ -311,7 +313,8 @@ pub(super) async fn serve(
     send_message(link, &BlobResponse::Send { from: 0 }).await?;
     // The peer closes this link if another node was faster.
     let frame = recv_frame(link).await?;
-    let nodes: Vec<NodeId> = postcard::from_bytes(&frame).map_err(io::Error::other)?;
+    let nodes: Vec<NodeId> = postcard::from_bytes(&frame)
+        .map_err(|_| invalid_data("invalid list of nodes from a peer during a blob transfer"))?;
     let cut = relays.with_inbound(id, |relay| {
         relay.receiving_since = Some(Instant::now());
         relay.progressed_at = Instant::now();

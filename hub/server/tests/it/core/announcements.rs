@@ -32,7 +32,7 @@ impl FrameSender for Leader {
 impl FrameReceiver for Leader {
     fn recv(&mut self) -> BoxFuture<'_, io::Result<Option<Bytes>>> {
         let response = PeerResponse::Announce(Verdict::Accepted { last: self.last });
-        ok(Some(Bytes::from(postcard::to_stdvec(&response).expect("encode the response")))).boxed()
+        ok(Some(Bytes::from(postcard::to_vec(&response).expect("encode the response")))).boxed()
     }
 }
 

@@ -112,7 +112,7 @@ fn inputs_at_the_limits_are_accepted() {
     // Mask all but three grid points. That is the fewest from which the spec's three modes can be computed, so the job
     // must still be accepted.
     let mut values = field(8, 4, 5, 1);
-    values.chunks_exact_mut(20).for_each(|sample| sample[3..].fill(f64::NAN));
+    values.as_chunks_mut::<20>().0.iter_mut().for_each(|sample| sample[3..].fill(f64::NAN));
     let mut spec = good(&blobs);
     spec["members"] = json!([blobs.keep(&npy(&[8, 4, 5], &values)).to_string()]);
     assert!(faults(&blobs, &spec).is_ok());

@@ -223,7 +223,7 @@ fn partly_missing_points_are_masked_with_a_warning() {
     let warning = "excluded 2 grid points with missing values in some samples, such as [0, 2] in sample 7 of file 0";
     assert_eq!(reported.as_object_mut().and_then(|fields| fields.remove("warnings")), Some(json!([warning])));
     assert_eq!(job(&values, true).expect_err("a gap").0, FailureCode::MaskDiffers);
-    values.chunks_exact_mut(30).for_each(|sample| (sample[21], sample[2]) = (f64::NAN, f64::NAN));
+    values.as_chunks_mut::<30>().0.iter_mut().for_each(|sample| (sample[21], sample[2]) = (f64::NAN, f64::NAN));
     assert_eq!(job(&values, true), Ok(reported), "as if they were missing in all samples");
     values[..30].fill(f64::NAN);
     assert_eq!(job(&values, false).expect_err("an empty sample").0, FailureCode::AllMasked);

@@ -34,7 +34,7 @@ fn conforms_with_fewer_samples_than_points() {
     assert_eq!(shape, [3, 5, 6]);
     let valid = eofs.iter().filter(|x| !x.is_nan()).count() as u64;
     assert_eq!(document["p_valid"], valid / 3);
-    for mode in eofs.chunks_exact(30) {
+    for mode in eofs.as_chunks::<30>().0 {
         let square: f64 = mode.iter().filter(|x| !x.is_nan()).map(|x| x * x).sum();
         assert!((square - 1.0).abs() < 1e-12, "unit length");
         let largest = mode.iter().copied().filter(|x| !x.is_nan()).max_by(|a, b| a.abs().total_cmp(&b.abs()));

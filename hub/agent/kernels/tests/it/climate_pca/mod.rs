@@ -60,6 +60,6 @@ pub fn array(blobs: &MemoryBlobs, reference: &Value) -> (Vec<u64>, Vec<f64>) {
     assert_eq!(reference["bytes"], bytes.len());
     let header = forge_adapters::npy::Header::of_slice(&bytes).expect("an array");
     let data = &bytes[header.data_start as usize..];
-    let values = data.chunks_exact(8).map(|b| f64::from_le_bytes(b.try_into().expect("eight bytes")));
+    let values = data.as_chunks().0.iter().copied().map(f64::from_le_bytes);
     (header.shape, values.collect())
 }
