@@ -36,11 +36,12 @@ class Upload:
     def _held_nodes(self):
         return [node for node, hold in self._holds.items() if hold.read_bytes()]
 
-    def _digest(self):
+    def digest(self):
+        """Return the digest that the client has printed, once the upload is acknowledged."""
         return Path("upload.out").read_text().strip()
 
     def _copy_count(self):
-        copies = Path().glob(f"n?/blobs/??/{self._digest().removeprefix('blake3:')}")
+        copies = Path().glob(f"n?/blobs/??/{self.digest().removeprefix('blake3:')}")
         return sum(copy.read_bytes() == self._contents for copy in copies)
 
     def check_unacknowledged(self):
@@ -61,7 +62,7 @@ class Upload:
         wait_until(lambda: self._copy_count() == 3, "an intact copy on every node")
 
     def delete(self):
-        self._cluster.forge(f"blob delete {self._digest()} --yes")
+        self._cluster.forge(f"blob delete {self.digest()} --yes")
 
 
 #: Each fault, with its victim's position on the file's way through the nodes.

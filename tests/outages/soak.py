@@ -59,15 +59,6 @@ def call(seed, shared):
     return hashlib.sha256(shared).digest() + contents(seed, 2000)
 
 
-def disk_mib(folder):
-    total = 0
-    for parent, _, names in os.walk(folder):
-        for name in names:
-            with suppress(FileNotFoundError):
-                total += os.lstat(Path(parent, name)).st_blocks * 512
-    return total / MIB
-
-
 class Soak:
     def __init__(self, cluster, report, snapshot_entries):
         self.cluster = cluster
@@ -79,6 +70,8 @@ class Soak:
         self.samples = collections.defaultdict(list)
         #: The names of the snapshots that n1 has had.
         self.snapshots = set()
+        #: The digests, in hexadecimal, of the uploads that a fault has struck.
+        self.struck_uploads = set()
         settings = "[testing]\nsegment_events = 1024\n"
         if snapshot_entries:
             settings += f"snapshot_entries = {snapshot_entries}\n"
@@ -181,9 +174,25 @@ class Soak:
             self.is_over.wait(seconds)
         self.cluster.wait_until_healthy()
         upload.check_acknowledged()
+        self.struck_uploads.add(upload.digest().removeprefix("blake3:"))
         upload.check_repaired()
         upload.delete()
         self.cluster.forge("audit prune --older-than 30s --export pruned --yes", seconds=STEP_SECONDS_MAX)
+
+    def disk_mib(self, folder):
+        """Return the space that a folder takes, without the partial files of uploads that a fault has struck.
+
+        When a node dies, the client finishes its upload on another. The first node cannot know that the client will not
+        come back to resume, so it keeps what it has received for a day.
+        """
+        total = 0
+        for parent, _, names in os.walk(folder):
+            for name in names:
+                if name.endswith(".part") and name.removesuffix(".part").rpartition("-")[2] in self.struck_uploads:
+                    continue
+                with suppress(FileNotFoundError):
+                    total += os.lstat(Path(parent, name)).st_blocks * 512
+        return total / MIB
 
     def sample(self, _):
         pids = {"n1": self.cluster.processes["n1"].pid, "a1": self.cluster.processes["a1"].pid, "client": os.getpid()}
@@ -193,7 +202,7 @@ class Soak:
             self.samples[name, "threads"].append(int(status["Threads"]))
             self.samples[name, "descriptors"].append(len(os.listdir(f"/proc/{pid}/fd")))
         for name in (*self.cluster.nodes, "a1"):
-            self.samples[f"{name} disk", "MiB"].append(disk_mib(name))
+            self.samples[f"{name} disk", "MiB"].append(self.disk_mib(name))
         self.snapshots.update(path.name for path in Path("n1/log/snapshots").glob("*.snapshot"))
 
     def check_growth(self, minutes):
@@ -216,7 +225,8 @@ class Soak:
         leftover_mib = sum(blob["bytes"] for blob in cluster.get("/v1/blobs?limit=500")["data"]) / MIB
         self.report.note(f"{leftover_mib:.1f} MiB of uploads are left")
         assert leftover_mib <= LEFTOVER_MIB_MAX, "uploads outlive their jobs"
-        wait_until(lambda: max(disk_mib(f"{node}/blobs") for node in cluster.nodes) < leftover_mib + 2, "the files to go")
+        folders = [f"{node}/blobs" for node in cluster.nodes]
+        wait_until(lambda: max(map(self.disk_mib, folders)) < leftover_mib + 2, "the files to go")
 
     def check_log(self):
         pruned = sorted(map(str, Path("pruned").glob("*.forge")))
