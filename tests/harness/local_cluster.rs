@@ -31,11 +31,9 @@ fn expect_ok<T>(result: Result<T>) -> T {
     result.unwrap_or_else(|error| panic!("{error:#}"))
 }
 
-/// Locates `forge-test-process` in `target/<profile>`, one level above the test binaries.
+/// Returns `forge-test-process`, the program that runs each node and agent.
 fn program(mut environment: Vec<(String, String)>) -> Executable {
-    let test = std::env::current_exe().expect("path of the test binary");
-    let dir = test.parent().and_then(Path::parent).expect("test binaries are in target/<profile>/deps");
-    let path = dir.join(format!("forge-test-process{}", std::env::consts::EXE_SUFFIX));
+    let path = forge_test_support::built_program("forge-test-process");
     // For agents that run inside the test's own process.
     forge_agent::runner::use_program(&path);
     // An agent runs every ffmpeg and Python on its `PATH`, which costs more than the rest of its start.

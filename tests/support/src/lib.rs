@@ -34,13 +34,30 @@ pub fn skip_on_this_host(reason: &str) {
 /// Finds a program in `target/tools` or on the `PATH`, or [skips](skip) the test and returns `None`.
 #[track_caller]
 pub fn tool(name: &str) -> Option<PathBuf> {
-    // Test binaries are in `target/PROFILE/deps`.
-    let installed = std::env::current_exe().ok().and_then(|test| Some(test.ancestors().nth(3)?.join("tools")));
+    let installed = find_above_test(&format!("tools/{name}"));
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let folders = installed.into_iter().chain(std::env::split_paths(&path));
-    let found = folders.map(|folder| folder.join(name)).find(|program| program.is_file());
+    let on_path = std::env::split_paths(&path).map(|folder| folder.join(name));
+    let found = installed.into_iter().chain(on_path).find(|program| program.is_file());
     if found.is_none() {
         skip(&format!("{name} is not installed; run tests/install-tools"));
     }
     found
+}
+
+/// Returns the path of a program that Cargo has built along with the tests, such as `forge-runner`.
+///
+/// Integration tests have `CARGO_BIN_EXE_<name>` for this. Unit tests and libraries do not.
+///
+/// # Panics
+/// If the program has not been built.
+#[track_caller]
+pub fn built_program(name: &str) -> PathBuf {
+    find_above_test(name).unwrap_or_else(|| panic!("{name} has not been built; run `cargo test --workspace`"))
+}
+
+/// Looks for a file in each folder above the test binary, starting with the nearest. How deep in `target` that binary
+/// lies depends on the version of Cargo.
+fn find_above_test(relative_path: &str) -> Option<PathBuf> {
+    let test = std::env::current_exe().ok()?;
+    test.ancestors().skip(1).map(|folder| folder.join(relative_path)).find(|path| path.is_file())
 }

@@ -87,10 +87,8 @@ impl Agent {
     }
 }
 
-/// Returns a sandbox whose runner is found relative to this test binary. Cargo gives its path only to integration
-/// tests.
 fn sandbox(isolation: Isolation) -> Sandbox {
-    Sandbox::new(std::env::current_exe().expect("a path").with_file_name("../forge-runner"), isolation)
+    Sandbox::new(forge_test_support::built_program("forge-runner"), isolation)
 }
 
 fn prefix(interpreter: &Interpreter) -> PathBuf {
