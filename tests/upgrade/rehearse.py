@@ -100,9 +100,9 @@ def check_audit(cluster, export):
 
 def check_new_node(cluster):
     """A node that has never run the old release joins, and serves the jobs from before the upgrade."""
-    cluster.install("n4", NEW)
-    cluster.add_node("n4")
-    wait_until(lambda: job_ids(cluster, "n4") == job_ids(cluster, "n1"), "n4 to have the jobs")
+    cluster.install("n7", NEW)
+    cluster.add_node("n7")
+    wait_until(lambda: job_ids(cluster, "n7") == job_ids(cluster, "n1"), "n7 to have the jobs")
 
 
 def job_ids(cluster, node):
@@ -150,7 +150,7 @@ def upgrade(node_count, switch, cluster, report):
     cluster.kill_all()
     with report.checking("a downgrade"):
         check_refusal(OLD, cluster.release(NEW))
-    for backup, node in [("old-backup", "n5"), ("new-backup", "n6")]:
+    for backup, node in [("old-backup", "n8"), ("new-backup", "n9")]:
         with report.checking(f"restoring {backup}"):
             check_restore(cluster, history, backup, node)
 
@@ -190,6 +190,7 @@ SCENARIOS = {
     "command:1": functools.partial(upgrade, 1, command),
     "command:2": functools.partial(upgrade, 2, command),
     "command:3": functools.partial(upgrade, 3, command),
+    "command:5": functools.partial(upgrade, 5, command),
     "prepared:3": prepared,
     "rolling:3": rolling,
     "straggler:3": straggler,
