@@ -65,7 +65,11 @@ if command -v micromamba >/dev/null && command -v wine >/dev/null; then
     # Unlike `cc`, `build-lib` does not spend minutes on compiling a C runtime first.
     "$python" -m ziglang build-lib -dynamic -target x86_64-windows-gnu -O ReleaseSmall -fno-compiler-rt prng.c -ladvapi32 \
         -femit-bin=windows/bcryptprimitives.dll
-    WINEPREFIX=$scratch/wine WINEDEBUG=-all empty/bin/python "$here/other_client.py" wine "$scratch/windows/python.exe"
+    # A script's project travels with each call. Within the repository, that would be thousands of files, which Wine
+    # takes minutes to list.
+    mkdir client && cp "$here/other_client.py" client
+    WINEPREFIX=$scratch/wine WINEDEBUG=-all \
+        empty/bin/python "$scratch/client/other_client.py" wine "$scratch/windows/python.exe"
 else
     "$skip" "Windows requires micromamba and Wine"
 fi
