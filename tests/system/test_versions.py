@@ -6,6 +6,7 @@ import subprocess
 from typing import Any
 
 import pytest
+from cluster import wait_until
 from proxy import Proxy
 
 import forge_hub
@@ -71,3 +72,13 @@ def test_client_two_formats_away_is_refused_with_both_versions(client: forge_hub
         client.request("GET", "/v1/jobs")
     assert raised.value.code == "incompatible_client"
     assert f"the client is 7.8.9 (cluster format {distant}), but the hub is {HUB}; install" in str(raised.value)
+
+
+def test_hub_logs_a_version_only_if_it_is_why_a_request_was_refused() -> None:
+    with forge_hub.local() as hub:
+        for release, ahead in (("7.8.1", 1), ("7.8.2", 2)):
+            hub._transport._headers["Forge-Version"] = f"{release}; format={_version.CLUSTER_FORMAT + ahead}"
+            with pytest.raises(forge_hub.ForgeError):
+                hub.request("GET", "/v1/jobs/j999999")
+        wait_until(lambda: "7.8.2" in hub._process._log.read_text(), "the log line")
+        assert "7.8.1" not in hub._process._log.read_text()

@@ -18,7 +18,12 @@ pub fn check(headers: &HeaderMap, rest: &RestState) -> Result<Option<Version>, P
     let malformed = || Problem::bad_parameter("Forge-Version", format!("expected a value such as `{}`", header(hub)));
     let client = value.to_str().ok().and_then(parse_header).ok_or_else(malformed)?;
     if !is_served(client, hub) {
-        return Err(Problem::new(Code::IncompatibleClient, report(client, hub, rest)));
+        let detail = advice(client, hub);
+        // The log line is rate-limited, because any unauthenticated caller can trigger it.
+        if rest.unauthenticated_audit.check().is_ok() {
+            tracing::warn!(%detail, "rejected a request from a client of another version");
+        }
+        return Err(Problem::new(Code::IncompatibleClient, detail));
     }
     Ok(Some(client))
 }
@@ -38,17 +43,7 @@ pub fn explain(problem: &mut Problem, client: Version, rest: &RestState) {
         Code::InvalidRequest | Code::UnknownField | Code::UnknownKind | Code::UnknownModel | Code::NotFound
     );
     if client > hub && may_be_new_feature {
-        let mismatch = report(client, hub, rest);
+        let mismatch = advice(client, hub);
         problem.suggestions.push(Suggestion::plain(format!("if this is a new feature: {mismatch}")));
     }
-}
-
-/// Logs that a client's version differs from the hub's, and returns advice for the client. The log line is
-/// rate-limited, because any unauthenticated caller can trigger it.
-fn report(client: Version, hub: Version, rest: &RestState) -> String {
-    let detail = advice(client, hub);
-    if rest.unauthenticated_audit.check().is_ok() {
-        tracing::warn!(%detail, "rejected a request from a client of another version");
-    }
-    detail
 }
