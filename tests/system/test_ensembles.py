@@ -130,12 +130,12 @@ def test_coordinates_that_cannot_reach_the_computation_are_refused(hub: Client, 
             hub.kinds.climate_pca(data, modes=2, **options).result()
     frame = ensemble[0, :, 0].to_pandas()
     for data, options, cause in [
-        (ensemble.rename(member="year"), {"dim": ("year", "time")}, "one dimension of time"),
-        (ensemble, {"dim": ("lon", "time")}, "one of members"),
+        (ensemble.rename(member="year"), {"dim": ("year", "time")}, "one time dimension"),
+        (ensemble, {"dim": ("lon", "time")}, "one member dimension"),
         (ensemble, {"dim": "member"}, "`time` cannot be a part of the grid"),
         ([frame[:8], frame[16:]], {"detrend": True}, "unevenly spaced"),
         (frame.set_axis(list(map(str, YEARS))), {"detrend": True}, "neither dates nor numbers"),
-        (pd.concat({"a": frame, "b": frame}), {"center": "member"}, "members of"),
+        (pd.concat({"a": frame, "b": frame}), {"center": "member"}, "which ensemble member"),
     ]:
         with pytest.raises(InvalidRequestError, match=cause):
             hub.kinds.climate_pca(data, modes=2, **options)

@@ -220,7 +220,7 @@ def test_disagreements_between_arguments_are_reported(hub: LocalClient) -> None:
     np.testing.assert_array_equal(modes["pc"]["time"], DAYS.append(DAYS))
     with pytest.warns(ForgeWarning, match="coordinate `run` of `B`"):
         assert "run" not in hub.kinds.blas(members[0], members[1].isel(time=0, drop=True)).result().coords
-    with pytest.warns(ForgeWarning, match="no place for.*coordinate `time`"):
+    with pytest.warns(ForgeWarning, match="not carried over.*coordinate `time`"):
         hub.kinds.climate_pca(dated, weights="none", outputs=["pcs"]).result()
 
 

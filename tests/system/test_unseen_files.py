@@ -42,7 +42,7 @@ first.result()
 print({second}.result())"""
     printed, (warning,) = run(lab, script)
     assert printed == "[]\n['out/a']\n"
-    assert "do not get the files of job" in warning
+    assert "do not get the output files of job" in warning
 
 
 @pytest.mark.parametrize("files", FILES)
@@ -57,7 +57,7 @@ def test_existing_outputs_are_reported_unless_they_are_written_again(lab):
     assert run(lab, script.format("ab"))[1] == []
     assert run(lab, script.format("ab"))[1] == []
     (warning,) = run(lab, script.format("c"))[1]
-    assert "exist already and match the outputs `out/*`" in warning
+    assert "existing files that match the outputs `out/*` were not sent" in warning
 
 
 def test_busy_executor_gets_changed_inputs(lab):

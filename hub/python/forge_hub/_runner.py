@@ -137,7 +137,11 @@ class Runner:
         function = _keywords.bind(function, kwargs)
         if job := self._caller("map_async").start_map(function, (items, *more_items)):
             return job
-        raise InvalidRequestError("there are no items", "bad_items", ["a job needs at least one; `map` accepts none"])
+        raise InvalidRequestError(
+            "there are no items",
+            "bad_items",
+            ["a job needs at least one item; unlike `map_async`, `map` accepts an empty list"],
+        )
 
     def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> PythonJob[T]:
         """Start ``function(*args, **kwargs)``, and return its job. All keywords go to the function; see `options`.
@@ -204,7 +208,7 @@ class Runner:
         caller = self._caller("executor")
         if caller.workdir and caller.is_sandboxed:
             # A script would go on to read its results, and silently find none.
-            detail = "a pool cannot have a `workdir`, whose changes would come back only when the pool ends"
+            detail = "a pool cannot have a `workdir`, because changes to it would not be saved until the pool ends"
             raise TypeError(f"{detail}; use `inputs` and `outputs`, or `hub.map`")
         executor = Executor(caller, processes, initializer, tuple(initargs), maxtasksperchild)
         return Pool(executor, has_per_call_files=any(map(callable, caller.inputs)))

@@ -43,7 +43,7 @@ class ExecutorSettings(ExecutorSettingsBase):
     )
     ignore_software: bool = field(
         default=False,
-        metadata={"help": "Use the agents' programs instead of `conda:` and `container:`, like a run without --sdm."},
+        metadata={"help": "Ignore the rules' `conda:` and `container:`, and use the programs installed on the agents."},
     )
 
     def __post_init__(self) -> None:
@@ -153,7 +153,8 @@ class Executor(RealExecutor):
             return []
         if wanted not in self._resolved:
             self.logger.info(
-                f"Resolving {os.path.basename(wanted[1])}, even without --sdm; see --forge-ignore-software"
+                f"Preparing the software of {os.path.basename(wanted[1])} for the agents; "
+                "to use their own programs instead, pass --forge-ignore-software"
             )
             record = Path(self._scratch.name, f"software-{len(self._resolved)}.json")
             self._forge.resolve(*wanted, task.options, record)

@@ -126,9 +126,15 @@ def find_volume(forge: Forge, options: Options, group: str, folder: Path) -> Vol
         raise WorkflowError(failure)
     volume = dict(enumerate(candidates)).get(task["fields"].get("number"))
     if not volume:
-        logger.info(f"Copying files, because agents do not find the working directory on {' or '.join(names)}")
+        logger.info(
+            f"Agents do not find the working directory on the volume {' or '.join(names)}, "
+            "so each job's files are copied to its agent and back"
+        )
     elif not task["fields"].get("writable"):
-        warn(f"copying files, because tasks may not write to the working directory on the volume {volume.name}")
+        warn(
+            f"the working directory on the volume {volume.name} is read-only for tasks, "
+            "so each job's files are copied to its agent and back"
+        )
         return None
     else:
         logger.info(f"Running in place on the volume {volume.name}")

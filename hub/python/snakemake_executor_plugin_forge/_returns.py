@@ -34,11 +34,11 @@ def save(hub: Transport, changes: dict[str, Entry], folder: Folder, sent: set[st
     with _LOCK:
         for path, entry in list(placed.items()):
             if entry["type"] == "link" and _saving.target_of(entry["path"], entry) not in known:
-                refused[path] = "a link to something that the job was not sent"
+                refused[path] = "a link to something that was not sent to the job"
             elif changes[path]["target"] not in sent and _changes.exposes_unsent_files(
                 _ROOT, entry["path"], entry, known
             ):
-                refused[path] = "a link to a folder with files that the job was not sent"
+                refused[path] = "a link to a folder with files that were not sent to the job"
             elif is_within_any(path, products):
                 continue
             elif _saving.has(Path(path), entry) and all(_saving.has(Path(path), old) for old in entry["replaces"]):

@@ -267,7 +267,9 @@ class Task:
             problems.append(f"undeclared changes were not applied: {_first(refused)}; {fix}")
         if failure and self._unsent:
             unsent = _first([f"{os.path.relpath(path)!r} ({reason})" for path, reason in self._unsent.items()])
-            problems.append(f"not sent: {unsent}; a rule that needs one has to list it under `input:`")
+            problems.append(
+                f"these files were not sent: {unsent}; a rule that needs one of them has to list it under `input:`"
+            )
         if problems:
             raise WorkflowError("\n".join(problems))
 

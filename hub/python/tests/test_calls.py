@@ -137,7 +137,7 @@ def test_retry_completes_the_values(hub: Client) -> None:
     with pytest.raises(ZeroDivisionError):
         first.result()
     # The first call would return 6 if it ran again.
-    with pytest.warns(match="as it was submitted"):
+    with pytest.warns(match="the version that was submitted"):
         assert first.retry(cpus=2).result() == [12, 12]
 
 

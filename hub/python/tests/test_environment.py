@@ -168,7 +168,7 @@ def test_large_data_is_left_out_and_large_code_is_rejected(project: Path, monkey
     assert own(capture(["heavy"], pin=False)) == ["heavy/__init__.py"]
     (project / "heavy/weights.bin").unlink()
     monkeypatch.setattr(_environment, "BYTES_MAX", 1000)
-    with pytest.raises(InvalidRequestError, match="with `heavy`"):
+    with pytest.raises(InvalidRequestError, match="cannot send `heavy`"):
         capture(["heavy"], pin=False)
 
 

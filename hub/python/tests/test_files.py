@@ -67,7 +67,7 @@ def test_inputs_arrive_and_each_call_has_its_own_outputs(hub: Client) -> None:
     assert [os.path.getsize(f"data/{name}.out") for name in "abc"] == [0, 4, 3_000_000]
     assert (job.save("saved") / "1/data/b.out").read_text() == "bbbb"
     Path("saved/1/data/b.out").write_text("mine")
-    with pytest.raises(ConflictError, match="other contents"):
+    with pytest.raises(ConflictError, match="different contents"):
         job.save("saved")
     with pytest.raises(InvalidRequestError, match="both an input and an output"):
         hub.options(inputs="data", outputs="data/*.out").map(double, "a")

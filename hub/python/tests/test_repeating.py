@@ -112,7 +112,7 @@ def test_retry_covers_additions_and_executors(run):
         with hub.executor(1, initializer=load) as pool:
             futures = [pool.submit(g, 2), pool.submit(f, 0), pool.submit(g, 0)]
         job = hub.job(futures[2].exception())
-        with raises(ValueError, "several functions: f, g"):
+        with raises(ValueError, "more than one function: f, g"):
             job.retry(str)
         def f(x):
             return "f"

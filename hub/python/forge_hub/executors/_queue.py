@@ -511,7 +511,8 @@ class CallQueue:
             with contextlib.suppress(ForgeError):
                 written = {entry["path"] for entry in _changes.read(job.transport, job.path).files}
         if written:
-            warn(f"later calls may not see {quote(written)} from earlier ones; if they need that, start a new executor")
+            problem = f"later calls may not see {quote(written)}, which earlier calls wrote"
+            warn(f"{problem}; to let them read those files, start a new executor")
             self._has_warned_of_files = True
 
     def _add(self, job: PythonCore, name: str, items: list[Packed]) -> range | None:

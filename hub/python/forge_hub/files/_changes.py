@@ -78,16 +78,20 @@ def save(transport: Transport, folder: Path, changes: Changes) -> None:
     if changes.deleted:
         print(plain(f"Deleted by tasks, and kept here: {quote(changes.deleted)}"), file=sys.stderr)
     if differing := {entry["path"] for entry in placed.values() if entry["saved_path"] != entry["path"]}:
-        print(plain(f"Tasks differ on {quote(differing)}, so each version is in its task's folder"), file=sys.stderr)
+        print(
+            plain(f"Tasks wrote different versions of {quote(differing)}, so each version is in its task's folder"),
+            file=sys.stderr,
+        )
     if protected:
         warn(f"not saving {', '.join(sorted(protected)[:NAMED_MAX])}; to save one, name it as an output")
     if exposing:
         warn(f"not saving links to files that were not sent: {quote(exposing)}")
     if blocked:
-        detail = f"cannot save {quote(blocked)} in {folder}, which has other contents there"
+        detail = f"cannot save {quote(blocked)} in {folder}, where that path already exists with different contents"
         raise ConflictError(detail, "conflict", ["save the job to an empty folder"])
     if displaced:
-        warn(f"keeping local files that were not sent or have changed since; the job's go to {quote(displaced)}")
+        problem = "keeping local files that were not sent or have changed since"
+        warn(f"{problem}; the job's versions are saved as {quote(displaced)}")
 
 
 def check(folder: Path, entry: Entry, allows_hidden: bool) -> tuple[str, str] | None:

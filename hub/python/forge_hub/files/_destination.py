@@ -78,8 +78,11 @@ class OutputDestination:
         for path in written & self._differing:
             del self._merged[path]
         if self._differing and not had_differences:
-            effect = f"it has the last one's version, and each is also in its call's folder, as in `{versions[0][0]}`"
-            warn(f"several calls wrote `{versions[0][1]['path']}`; {effect}")
+            copy, entry = versions[0]
+            warn(
+                f"several calls wrote `{entry['path']}`; the file has the last call's version, "
+                f"and each version is also in its call's folder, such as `{copy}`"
+            )
 
     def saved_paths(self) -> set[str]:
         return set(self._last)
@@ -87,8 +90,8 @@ class OutputDestination:
     def finish(self) -> None:
         """Note that all outputs are saved. A call may have looked for the hidden files that none has written anew."""
         if not self.is_finished and self._hidden - self._last.keys():
-            problem = f"calls do not see the files that exist already and match the outputs {quote(self._declared)}"
-            warn(f"{problem}; if they need those, use `workdir`")
+            problem = f"existing files that match the outputs {quote(self._declared)} were not sent to the calls"
+            warn(f"{problem}; if the calls need to read them, use `workdir`")
         self.is_finished = True
 
     def _record(self, task: int, entry: Entry) -> None:

@@ -99,7 +99,7 @@ def select(root: Path, keeps_links: bool, is_skipped: Callable[[Path], bool] = l
     private = InputFilter()
     listing = walk(root, lambda path: IGNORE_FILE if is_skipped(path) else private.check(path, root), keeps_links)
     if listing.unlisted:
-        detail = f"{root} has more than {ENTRIES_MAX:,} files, as in {quote(listing.unlisted)}"
+        detail = f"{root} has more than {ENTRIES_MAX:,} files; the limit was reached in {quote(listing.unlisted)}"
         raise InvalidRequestError(
             detail, "too_many_inputs", ["list them in `.forgeignore`, or put them into an archive"]
         )

@@ -67,7 +67,10 @@ def _find(patterns: Paths, workdir: Path | None) -> dict[str, Path]:
         suspicious.update(match for match, reason in reasons.items() if reason == SUSPICIOUS)
         matches = [match for match, reason in reasons.items() if not reason]
         if not matches and SUSPICIOUS not in reasons.values():
-            detail = f"every match of the input `{pattern}` is private or listed in a `.forgeignore`"
+            detail = (
+                f"every match of the input `{pattern}` is listed in a `.forgeignore`, "
+                "or is left out by default (such as credentials and version control)"
+            )
             raise InvalidRequestError(detail, "invalid_request", ["to send a file anyway, name it without wildcards"])
         for match in matches:
             place = _within(workdir or Path.cwd(), match) or _within(Path.cwd(), match) or Path(match.name)
@@ -180,7 +183,7 @@ class Inputs:
         self._folder = workdir or Path.cwd()
         for path, source in self._shared.items():
             if not workdir and self.is_output(path) and source.is_file():
-                fix = "inputs are read-only; leave it out of them, or have each call write new files"
+                fix = "inputs are read-only; remove the file from `inputs`, or have each call write new files"
                 raise InvalidRequestError(f"`{path}` is both an input and an output", "path_collision", [fix])
 
     def _list_shared(self) -> tuple[dict[str, Path], dict[str, str]]:

@@ -87,7 +87,7 @@ def refuse_secrets(paths: Collection[str]) -> None:
     """Raise `InvalidRequestError` if there are any of these files, whose names suggest secrets."""
     if paths:
         fixes = ["list each such file in a `.forgeignore`: as `NAME` to leave it out, or as `!NAME` to send it"]
-        fixes.append("or send one this time by naming it as an input")
+        fixes.append("to send such a file just this once, name it as an input")
         raise InvalidRequestError(f"these files may hold secrets: {quote(paths)}", "invalid_request", fixes)
 
 

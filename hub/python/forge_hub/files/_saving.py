@@ -83,7 +83,9 @@ def save(
     for entry in by_path.values():
         target = folder / entry["path"]
         if not declared and os.path.lexists(target) and not has(target, entry):
-            raise ConflictError(f"{target} exists and has other contents", "conflict", ["save to another folder"])
+            raise ConflictError(
+                f"{target} already exists with different contents", "conflict", ["save to another folder"]
+            )
     return write(transport, folder, {entry["path"]: entry for entry in by_path.values()})
 
 
@@ -144,7 +146,7 @@ def _write_links(folder: Path, entries: Mapping[str, Entry], sent: Iterable[str]
         if entry["type"] != "link":
             continue
         if target_of(path, entry) not in known:
-            warn(f"the link `{path}` is not saved, because it leads to no output")
+            warn(f"the link `{path}` is not saved, because its target is not among the job's outputs")
             continue
         link = prepare(folder, path)
         link.unlink(missing_ok=True)
@@ -196,7 +198,9 @@ def prepare(folder: Path, name: str) -> Path:
     """Create the folders of an output. Only the outermost may be a link, such as the user's own to a larger disk."""
     path = Path(name)
     if ".." in path.parts or path.anchor or (os.name == "nt" and ":" in name):
-        raise ForgeError(f"cannot save the output `{name}` under that name", "unsafe_path")
+        raise ForgeError(
+            f"cannot save the output `{name}`, because its path could lead outside the folder", "unsafe_path"
+        )
     if any((folder / parent).is_symlink() for parent in path.parents[:-2]):
         raise ForgeError(f"cannot save the output `{name}`, because one of its folders is a link", "unsafe_path")
     (folder / path).parent.mkdir(parents=True, exist_ok=True)

@@ -105,7 +105,9 @@ class Caller:
     def _run_in_place(self, options: Mapping[str, Any]) -> None:
         for name in ("workdir", "packages", "image", "conda", "verify"):
             if options.get(name) not in (None, False, "none"):
-                raise TypeError(f"`{name}` does not apply to calls that run in place")
+                raise TypeError(
+                    f"`{name}` does not apply to calls that run in place (directly in your folder, on a shared disk)"
+                )
         self.host = self.host or SHARED_DISK
         self.pins_packages = False
 
@@ -114,7 +116,9 @@ class Caller:
         self.options = {"time_limit": UNSANDBOXED_TIME_LIMIT, "network": True} | self.options
         if self.options.get("verify") not in (None, "none", {"mode": "none"}):
             fix = "use `local(task_agents=3, isolate=True)`"
-            raise InvalidRequestError("`verify` needs a sandbox for each copy of a call", "invalid_request", [fix])
+            raise InvalidRequestError(
+                "`verify` runs calls more than once, so each run needs a sandbox of its own", "invalid_request", [fix]
+            )
         if not self.options["network"]:
             fix = "use `local(isolate=True)`"
             raise InvalidRequestError("`network=False` needs a sandbox", "invalid_request", [fix])
@@ -464,7 +468,8 @@ class Sender:
         for job_id in (*argument_jobs, *(getattr(job, "id", job) for job in after)):
             job = self.transport.link.jobs_with_files.get(job_id)
             if job and job.has_unsaved_files():
-                warn(f"these calls do not get the files of job {job_id}; if they need those, get its `result()` first")
+                problem = f"these calls do not get the output files of job {job_id}"
+                warn(f"{problem}; if they need them, call that job's `result()` first")
 
     def _upload(self, name: str, items: Sequence[Item]) -> dict[str, Any]:
         """Upload calls of one epoch with all that they need, and return their spec."""

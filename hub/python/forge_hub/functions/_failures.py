@@ -138,4 +138,6 @@ def _add_source(frame: re.Match[str]) -> str:
 
 def _next_steps(job_id: str, item: int) -> str:
     job = f'hub.job("{job_id}")'
-    return f"`{job}.reproduce({item})` saves the call to debug, and `{job}.retry(function)` reruns all that failed"
+    return (
+        f"debug the call locally with `{job}.reproduce({item})`, or rerun all failed calls with `{job}.retry(function)`"
+    )

@@ -308,7 +308,9 @@ def _fill_result_class(kind: type, state: Any) -> None:
     used = _replica.current.classes
     if kind not in used and any((each.__module__, each.__name__) == (kind.__module__, kind.__name__) for each in used):
         problem = f"a job that is passed as an argument has its own copy of the class `{kind.__name__}`"
-        _current.warn_once(f"{problem}, which `==` and `isinstance` do not match with yours; pass its `result()`")
+        _current.warn_once(
+            f"{problem}, so `==` and `isinstance` treat it as a different class; pass the job's `result()` instead"
+        )
 
 
 class PoolPickler(cloudpickle.Pickler):  # type: ignore[misc]

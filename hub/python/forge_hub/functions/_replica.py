@@ -446,7 +446,10 @@ class Replica:
             # A colleague is reproducing this call. Without modules to import, it may well work without the arguments.
             if snapshot["modules"]:
                 raise
-            print("warning: `sys.argv` lacks the script's arguments, which only its owner can read", file=sys.stderr)
+            print(
+                "warning: `sys.argv` lacks the script's arguments, which only the job's submitter can read",
+                file=sys.stderr,
+            )
             return
         missing = [name for name in snapshot["modules"] if name not in sys.modules]
         if missing:
@@ -474,7 +477,10 @@ class Replica:
         if plain_hash(self._read(key), user_modules.__contains__) != expected:
             (module, class_path), _ = key
             fix = f'to send yours, use `hub.options(send="{module if class_path else label(key)}")`'
-            print(f"ForgeWarning: a worker's import gave `{label(key)}` a different value; {fix}", file=sys.stderr)
+            print(
+                f"ForgeWarning: `{label(key)}` got a different value when the worker imported its module; {fix}",
+                file=sys.stderr,
+            )
 
     def _limit_classes(self) -> None:
         """Forget the oldest of the script's classes that the current snapshot does not use."""

@@ -37,7 +37,7 @@ def load(job: PythonCore, pickled: bytes | memoryview) -> Any:
     if job.is_attached:
         # Another session has submitted the job. Its values get this script's classes, unless one of those differs.
         unpickler = _AttachedUnpickler(pickled)
-        effect = "its values keep the job's classes, which `==`, `isinstance` and `except` do not match with yours"
+        effect = "its values use the job's classes, which `==`, `isinstance` and `except` treat as different from yours"
         try:
             value = unpickler.load()
         except _Redefined as name:

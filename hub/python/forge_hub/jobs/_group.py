@@ -54,5 +54,7 @@ def _find(transport: Transport, group: str) -> Any:
     # An empty filter would match every job.
     row = next(transport.items("/v1/jobs", {"group": group, "collapse": "true", "limit": 1}), None) if group else None
     if row is None:
-        raise NotFoundError(f"group `{group}` not found", "not_found", ["a colleague's group needs its ID"])
+        raise NotFoundError(
+            f"group `{group}` not found", "not_found", ["to find a colleague's group, use its ID instead of its name"]
+        )
     return row["group"]

@@ -102,7 +102,7 @@ def _result_dims(arrays: Mapping[str, Any], subscripts: Mapping[str, str]) -> li
         for axis, dim in zip(subscripts[name], array.dims, strict=False):
             if names.setdefault(axis, dim) != dim or len(set(names.values())) < len(names):
                 shown = " and ".join(str(each.dims) for each in arrays.values())
-                raise misaligned(f"cannot align the dimensions {shown}", "use transpose() or rename()")
+                raise misaligned(f"cannot align the dimensions {shown}", "use xarray's transpose() or rename()")
     dims = [names.get(axis, f"dim_{axis}") for axis in subscripts["C"]]
     return [dims[0], f"{dims[0]}_2"] if subscripts["C"] == "ii" else dims
 
@@ -163,7 +163,10 @@ def _require_plain_rows(spec: Spec, indexes: Mapping[str, Any]) -> None:
     has_own_means = spec.get("center") == "member"
     for name, index in labelled.items():
         if has_own_means and index.nlevels > 1:
-            raise misaligned(f"cannot tell the members of `{name}` apart", "pass a DataArray with a member dimension")
+            raise misaligned(
+                f"cannot tell which ensemble member each row of `{name}` belongs to",
+                "pass a DataArray with a member dimension",
+            )
         if spec.get("detrend"):
             _require_even_steps(name, index)
     if spec.get("detrend") and len(labelled) > 1 and not has_own_means:

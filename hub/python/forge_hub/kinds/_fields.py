@@ -41,13 +41,19 @@ def sample_dims(field: Any, dim: Hashable) -> dict[Hashable, str]:
     dims.sort(key=lambda each: _is_time(field, each))
     *members, time = dims
     if len(members) > 1 or any(_is_time(field, each) for each in members):
-        detail = f"the samples may have one dimension of time and one of members, got {', '.join(map(str, dims))}"
-        raise InvalidRequestError(detail, "invalid_request", ["select from the others, or combine them with stack()"])
+        detail = f"`dim` may name one time dimension and one member dimension, but it names {', '.join(map(str, dims))}"
+        raise InvalidRequestError(
+            detail, "invalid_request", ["remove the extra dimensions with xarray's sel(), or combine them with stack()"]
+        )
     renamed = dict.fromkeys(members, "member") | {time: "time"}
     for name in renamed.values():
         if name in field.dims and name not in renamed:
-            detail = f"the dimension `{name}` cannot be a part of the grid"
-            raise InvalidRequestError(detail, "invalid_request", ["add it to `dim`, select from it, or use rename()"])
+            detail = (
+                f"the dimension `{name}` cannot be a part of the grid, because its name is reserved for the samples"
+            )
+            raise InvalidRequestError(
+                detail, "invalid_request", ["add the dimension to `dim`, or use xarray's sel() or rename() on it"]
+            )
     return renamed
 
 

@@ -49,7 +49,10 @@ def table(value: Any) -> Any:
         return each.to_pandas() if is_a(each, "xarray", "DataArray") else each
 
     if rank > 1:
-        raise misaligned("cannot match the labels of a collection of matrices", "combine them with xarray.concat()")
+        raise misaligned(
+            "a list or dict of labelled matrices cannot be aligned by its row and column labels",
+            "combine them with xarray.concat()",
+        )
     return pandas.DataFrame({key: line(each) for key, each in value.items()} if is_dict else list(map(line, value)))
 
 

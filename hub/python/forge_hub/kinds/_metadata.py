@@ -154,4 +154,4 @@ class Metadata:
             if not holders or not ((argument, item) in self._described or item in present)
         ]
         if lost:
-            warn(f"the result has no place for: {_listing(lost)}")
+            warn(f"this metadata of the inputs is not carried over to the result: {_listing(lost)}")

@@ -371,9 +371,9 @@ class _Search:
         self._bytes += os.path.getsize(source)
         if self._bytes > BYTES_MAX or len(self._files) >= FILES_MAX:
             raise InvalidRequestError(
-                f"with `{name}` ({source}), shipped modules exceed {BYTES_MAX >> 20} MiB or {FILES_MAX} files",
+                f"cannot send `{name}` ({source}): local modules exceed {BYTES_MAX >> 20} MiB or {FILES_MAX} files",
                 "modules_too_large",
-                ["publish a wheel of it to the agents' index, and install that"],
+                ["publish the module as a wheel to the package index that the agents use, and install it from there"],
             )
         file = self.watch.read(source)
         if self._loaded.get(source, file.contents) != file.contents:

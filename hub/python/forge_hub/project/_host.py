@@ -69,7 +69,7 @@ class SharedDisk(Host):
         entries = []
         for name, value in sorted(os.environ.items()):
             if _NOT_UTF8.search(name + value):
-                warn(f"calls do not get the variable {name!r}, which is not UTF-8")
+                warn(f"calls do not get the environment variable {name!r}, which is not UTF-8")
             elif not name.startswith(("FORGE_", "SSH_")):
                 entries.append(f"{name}={value}")
         return {"SUBMIT_ENVIRONMENT": base64.b64encode(zlib.compress("\0".join(entries).encode())).decode()}

@@ -41,9 +41,9 @@ def find() -> str:
     scripts = [sysconfig.get_path("scripts"), sysconfig.get_path("scripts", sysconfig.get_preferred_scheme("user"))]
     if found := shutil.which("forge", path=os.pathsep.join([*scripts, *os.get_exec_path()])):
         return os.path.abspath(found)
-    fix = "install the wheel for this platform, or set FORGE to the program's path"
+    fix = "install the forge-hub wheel for this platform, or set FORGE to the path of the `forge` program"
     if sys.platform != "linux":
-        fix = "it is built only for Linux; connect with `forge_hub.Client()`, and call programs from a function"
+        fix = "`forge` runs only on Linux; connect with `forge_hub.Client()`, and start programs from a function"
     raise errors.ForgeError(
         "`local`, `run`, `reproduce`, `image` and `conda` need the `forge` program, which was not found", fixes=[fix]
     )

@@ -20,7 +20,7 @@ elif os.environ.get("PEER") in ("cpython", "pool"):
     import multiprocessing
 
     # The suite counts as the user's code, and has the process ID in its names for temporary files.
-    warnings.filterwarnings("ignore", "a worker's import gave `test.support.os_helper.TESTFN")
+    warnings.filterwarnings("ignore", "`test.support.os_helper.TESTFN")
 
     class ProcessPoolExecutor:
         def __new__(cls, max_workers=None, mp_context=None, **options):

@@ -138,7 +138,8 @@ impl Save {
         if !displaced.is_empty() {
             let versions = list_paths(&displaced, 0);
             output::warn(&format!(
-                "keeping local files that were not sent or have changed since; the job's go to {versions}"
+                "keeping local files that were not sent or have changed since; \
+                 the job's versions are saved as {versions}"
             ));
         }
         tasks

@@ -35,8 +35,8 @@ def _rebuild_and_record(make: Callable[..., types.FunctionType], *arguments: Any
 
 
 def undefined(name: str) -> UnpicklableError:
-    fix = "define or import it; if it is the job's function, you can also pass another to `retry`"
-    return UnpicklableError(f"the calls use `{name}`, which this process does not have", UNDEFINED, [fix])
+    fix = "define or import it; if it is the job's function, you can also pass a replacement to `retry`"
+    return UnpicklableError(f"the calls use `{name}`, which is not defined in this process", UNDEFINED, [fix])
 
 
 class _Undefined:

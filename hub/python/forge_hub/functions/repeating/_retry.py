@@ -102,7 +102,9 @@ class _Retry:
     def _note_if_stored(self, obj: Any) -> None:
         """Prepare a warning if an object in a call is one of the user's functions as it was submitted."""
         if type(obj) is types.FunctionType and obj in stored_functions and _code.is_user_module(obj.__module__):
-            problem = f"the calls hold a copy of `{obj.__qualname__}`, so the retry runs it as it was submitted"
+            problem = (
+                f"the calls contain a copy of `{obj.__qualname__}`, so the retry runs the version that was submitted"
+            )
             self._warnings.setdefault(obj.__qualname__, f"{problem}; to change it, submit the calls again")
 
     def _find_tasks(self, stored: StoredJob, is_planned: bool) -> dict[int, CurrentCode]:
@@ -138,7 +140,7 @@ class _Retry:
     def submit(self) -> PythonJob[Any]:
         """Pack the calls again, and start the new job."""
         if self._sender.remote_workdir and self._caller.inputs and not self._caller.workdir:
-            raise TypeError("the job has a working directory, so pass `workdir` together with `inputs`")
+            raise TypeError("the job was submitted with a `workdir`; to change its `inputs`, pass both to `retry`")
         if not (self._caller.inputs or self._caller.workdir):
             self._reuse_shared_inputs()
         if initializer := self._original.spec.settings["initializer"]:
@@ -161,7 +163,8 @@ class _Retry:
             # If functions have changed since the import, assume that `%autoreload` has applied the edits.
             changed_variables = _imports.epoch.imports[module].changes()
             if not any(map(callable, changed_variables.values())):
-                warn(f"the retry lacks your edits to `{module}` since its import; use `importlib.reload` first")
+                problem = f"the retry does not include the edits that you made to `{module}` after importing it"
+                warn(f"{problem}; use `importlib.reload` first")
         for message in self._warnings.values():
             warn(message)
 
@@ -250,7 +253,7 @@ class _Retry:
             replace_function(code.load_call(code.spec.item(task)), note)
         self._has_several_functions = len(names) > 1
         if self._has_several_functions and name_of(self._corrected) not in names:
-            detail = f"the calls that failed have several functions: {', '.join(sorted(names)):.200}"
+            detail = f"the failed calls use more than one function: {', '.join(sorted(names)):.200}"
             fix = "give the corrected function the name of the one that it replaces"
             raise InvalidRequestError(detail, "invalid_request", [fix])
 
@@ -268,7 +271,9 @@ class _Retry:
         current = find(function.__module__, function.__qualname__)
         if current is not None:
             return current
-        problem = f"`{function.__qualname__}` cannot be looked up by name, so the retry runs it as it was submitted"
+        problem = (
+            f"`{function.__qualname__}` cannot be looked up by name, so the retry runs the version that was submitted"
+        )
         self._warnings[function.__qualname__] = f"{problem}; pass the current function to `retry`"
         return function
 
@@ -279,6 +284,6 @@ class _Retry:
     def _note_if_changed(self, path: str, digest: str | None) -> None:
         """Prepare a warning about the first local file that differs from an input which the retry keeps."""
         if "inputs" not in self._warnings and os.path.isfile(path) and _blobs.digest_of_file(Path(path)) != digest:
-            problem = f"`{path}` differs from the job's input of that name, which the retry keeps"
+            problem = f"`{path}` differs from the job's input of that name, and the retry uses the job's version"
             option = "workdir" if self._sender.remote_workdir else "inputs"
             self._warnings["inputs"] = f"{problem}; to send the current files, pass `{option}` to `retry`"

@@ -119,8 +119,8 @@ class Tracker:
             builder, modules, _changes = self._pickle_variables(uses)
             self._initializer_groups = builder.mutable_globals()
             for names in builder.aliases_of_globals():
-                problem = f"the initializer uses one object through {quote(names)}"
-                warn(f"{problem}, so calls may not see what it changes there; use only one of these names")
+                problem = f"the initializer uses the same object under several names ({quote(names)})"
+                warn(f"{problem}, so calls may not see its changes to that object; use only one of these names")
             return builder.snapshot(self.imported, modules, self.sends_arguments)
 
     def _pickle_variables(self, uses: Uses) -> tuple[_SnapshotBuilder, list[_imports.Import], dict[Key, Any]]:
