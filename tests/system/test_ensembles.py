@@ -132,7 +132,7 @@ def test_coordinates_that_cannot_reach_the_computation_are_refused(hub: Client, 
     for data, options, cause in [
         (ensemble.rename(member="year"), {"dim": ("year", "time")}, "one time dimension"),
         (ensemble, {"dim": ("lon", "time")}, "one member dimension"),
-        (ensemble, {"dim": "member"}, "`time` cannot be a part of the grid"),
+        (ensemble, {"dim": "member"}, "`dim` leaves out the dimension `time`"),
         ([frame[:8], frame[16:]], {"detrend": True}, "unevenly spaced"),
         (frame.set_axis(list(map(str, YEARS))), {"detrend": True}, "neither dates nor numbers"),
         (pd.concat({"a": frame, "b": frame}), {"center": "member"}, "which ensemble member"),

@@ -100,7 +100,7 @@ def test_members_and_latitudes_are_aligned(hub: Client, field: Any) -> None:
     )
     with pytest.raises(InvalidRequestError, match="unexpected 'oil'"):
         hub.kinds.climate_pca([field, field.assign_coords(site=["bond", "oil", "tech"])])
-    with pytest.raises(InvalidRequestError, match="`lat` with a file"):
+    with pytest.raises(InvalidRequestError, match="`lat` to the data, because the data is given as a file"):
         hub.kinds.climate_pca("sst.nc", lat=lat)
 
 

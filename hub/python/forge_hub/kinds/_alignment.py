@@ -102,7 +102,8 @@ def _result_dims(arrays: Mapping[str, Any], subscripts: Mapping[str, str]) -> li
         for axis, dim in zip(subscripts[name], array.dims, strict=False):
             if names.setdefault(axis, dim) != dim or len(set(names.values())) < len(names):
                 shown = " and ".join(str(each.dims) for each in arrays.values())
-                raise misaligned(f"cannot align the dimensions {shown}", "use xarray's transpose() or rename()")
+                detail = f"the names or the order of the operands' dimensions do not fit this operation: {shown}"
+                raise misaligned(detail, "use xarray's transpose() or rename()")
     dims = [names.get(axis, f"dim_{axis}") for axis in subscripts["C"]]
     return [dims[0], f"{dims[0]}_2"] if subscripts["C"] == "ii" else dims
 
@@ -146,7 +147,8 @@ def climate_pca(spec: Spec, dim: Hashable) -> Label | None:
                 samples = _fields.sample_dims(value, dim) if name in named else {dim: "time"}
                 indexes = [value.indexes[key] for key in value.indexes if key not in samples]
             if any(own is not None and not (is_netcdf and own.dtype.kind in "fiu") for own in indexes):
-                raise misaligned(f"cannot align the labels of `{name}` with a file", "open the file with xarray")
+                detail = f"cannot match the labels of `{name}` to the data, because the data is given as a file name"
+                raise misaligned(detail, "open the file with xarray")
     elif is_a(arguments.get("area"), "xarray", "DataArray"):
         arguments["area"] = arguments["area"].values  # A plain array has no labels to match.
     if members:

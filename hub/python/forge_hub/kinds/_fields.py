@@ -48,12 +48,12 @@ def sample_dims(field: Any, dim: Hashable) -> dict[Hashable, str]:
     renamed = dict.fromkeys(members, "member") | {time: "time"}
     for name in renamed.values():
         if name in field.dims and name not in renamed:
-            detail = (
-                f"the dimension `{name}` cannot be a part of the grid, because its name is reserved for the samples"
-            )
-            raise InvalidRequestError(
-                detail, "invalid_request", ["add the dimension to `dim`, or use xarray's sel() or rename() on it"]
-            )
+            detail = f"`dim` leaves out the dimension `{name}`, and a spatial dimension cannot have that name"
+            fixes = [
+                "to treat its entries as observations, add it to `dim`",
+                "otherwise choose one entry with xarray's sel(), or rename() the dimension",
+            ]
+            raise InvalidRequestError(detail, "invalid_request", fixes)
     return renamed
 
 
