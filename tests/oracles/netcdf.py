@@ -106,8 +106,7 @@ def attribute_cases():
                      {"valid_min": (dtype, 0), "valid_max": (dtype, 2), "valid_range": (dtype, [-2, 99])}]:
             yield dtype, stored[dtype], more
             yield dtype, stored[dtype], {**more, "scale_factor": ("f8", 0.1)}
-            # NumPy rejects netCDF4-python's default fill value for unsigned bytes.
-            if dtype[0] == "i" and (dtype != "i1" or "_FillValue" in more):
+            if dtype[0] == "i":
                 yield dtype, stored[dtype], {**more, "_Unsigned": ("text", "true")}
     for word in ["true", "True", "TRUE", "false", "1"]:
         yield "i2", wide, {"_Unsigned": ("text", word)}

@@ -31,6 +31,21 @@ fn text([dtype, value]: [&Value; 2]) -> AttributeValue {
     }
 }
 
+/// Returns the stored value, if any, on which we knowingly differ from netCDF4-python since its version 1.7.6. It is
+/// the default fill value of a byte variable or of an `_Unsigned` one. The known limits describe both cases.
+fn disputed_value(variable: &Variable) -> Option<f64> {
+    if variable.attribute("_FillValue").is_some() {
+        return None;
+    }
+    let is_unsigned = matches!(variable.text("_Unsigned"), Some("true" | "True"));
+    match variable.kind? {
+        Number::BigI8 if !is_unsigned => Some(-127.0),
+        Number::BigI16 if is_unsigned => Some(-32767.0),
+        Number::BigI32 if is_unsigned => Some(-2147483647.0),
+        _ => None,
+    }
+}
+
 #[test]
 fn values_agree_with_netcdf4_python() {
     let committed = include_str!("../../../../../../tests/oracles/data/netcdf_attributes.json");
@@ -53,7 +68,26 @@ fn values_agree_with_netcdf4_python() {
         let is_single = |x: &f64| x.is_nan() || f64::from(*x as f32) == *x;
         assert!(!decoding.is_single() || found.iter().all(is_single), "{row}");
         let bits = |x: &f64| if x.is_nan() { Value::Null } else { format!("{:016x}", x.to_bits()).into() };
-        assert_eq!(Value::from(found.iter().map(bits).collect::<Vec<_>>()), row["values"], "{row}");
+        for (index, stored) in wanted.iter().enumerate() {
+            if Some(*stored) != disputed_value(&variable) {
+                assert_eq!(bits(&found[index]), row["values"][index], "stored value {stored} of {row}");
+            }
+        }
+    }
+}
+
+/// Agents of different releases run the same version of `climate_pca`, so these rules can change only with a new one.
+#[test]
+fn the_default_fill_value_applies_to_bytes_but_not_to_unsigned_variables() {
+    let missing = |kind, attributes| {
+        let variable = Variable { name: "t".into(), dimensions: vec![0], kind: Some(kind), attributes };
+        Decoding::of(&variable).expect("valid attributes").0.missing
+    };
+    assert_eq!(missing(Number::BigI8, vec![]), [-127.0]);
+    assert_eq!(missing(Number::BigU8, vec![]), [255.0]);
+    for kind in [Number::BigI8, Number::BigI16, Number::BigI32, Number::BigI64] {
+        let unsigned = vec![("_Unsigned".into(), AttributeValue::Text("true".into()))];
+        assert!(missing(kind, unsigned).is_empty(), "{kind:?}");
     }
 }
 
