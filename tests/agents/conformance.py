@@ -196,7 +196,8 @@ def reports(trial):
     def reported():
         status = trial.job(job)
         require(status["state"] == "running", "keeping-leases-alive", "a shard has run for 6 s without a report")
-        return 0 < status["progress"]["percent"] < 100
+        # A job also shows 99% while it waits for the signature of its last result, which needs no report.
+        return 0 < status["progress"]["percent"] < 99
 
     trial.expect(reported, "keeping-leases-alive", "the agent has reported no progress")
     trial.finish(job, "computing-a-shard", "the agent has not returned a shard")
