@@ -1,6 +1,7 @@
 //! Interprets the NetCDF attributes that affect a variable's values: `_Unsigned`, packing, fill values and valid range.
 //!
 //! Source: NetCDF Users Guide, "Attribute Conventions". Where it is ambiguous, we follow netCDF4-python.
+//! The exceptions are the default fill values of bytes and of `_Unsigned` variables, which the known limits describe.
 
 use super::netcdf::{AttributeValue, Variable};
 use crate::number::Number;
