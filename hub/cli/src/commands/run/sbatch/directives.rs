@@ -47,8 +47,10 @@ pub struct Directives {
     pub memory_per_cpu_mib: Option<u64>,
     #[arg(long = "tmp", value_name = "SIZE", value_parser = mebibytes)]
     pub disk_mib: Option<u64>,
-    #[arg(long, short = 'G', aliases = ["gpus-per-node", "gpus-per-task"], overrides_with = "gres")]
+    #[arg(long, short = 'G', alias = "gpus-per-node", overrides_with = "gres")]
     pub gpus: Option<String>,
+    #[arg(long, value_name = "[MODEL:]COUNT", value_parser = gpus_per_task)]
+    pub gpus_per_task: Option<GpusPerTask>,
     #[arg(long, value_parser = gpus_of_gres)]
     pub gres: Option<String>,
     #[arg(long, short = 'N')]
@@ -237,6 +239,20 @@ fn mebibytes(text: &str) -> Result<u64, &'static str> {
         "T" | "TB" => Ok(number << 20),
         _ => Err(EXPECTED),
     }
+}
+
+/// The GPUs of each of a job's processes.
+#[derive(Clone, Debug)]
+pub struct GpusPerTask {
+    /// The model followed by a colon, or nothing.
+    pub prefix: String,
+    pub count: u64,
+}
+
+fn gpus_per_task(text: &str) -> Result<GpusPerTask, &'static str> {
+    let (prefix, count) = text.split_at(text.rfind(':').map_or(0, |colon| colon + 1));
+    let count = count.parse().map_err(|_| "expected a count of one model, such as 2 or a100:2")?;
+    Ok(GpusPerTask { prefix: prefix.into(), count })
 }
 
 /// Parses `gpu[:MODEL][:COUNT]`, and returns it as `--gpu` takes it.

@@ -28,6 +28,9 @@ fn directives_have_slurms_units_and_spellings() {
         ("--gres=gpu", "--gpu=1"),
         ("--gres=gpu:a100:2", "--gpu=a100:2"),
         ("--gpus-per-node=2 --nodes=1-4", "--gpu=2"),
+        ("--ntasks=4 --gpus-per-task=1", "--cpus=4 --gpu=4"),
+        ("--ntasks-per-node=2 --gpus-per-task=a100:2", "--cpus=2 --gpu=a100:4"),
+        ("--gpus-per-task=2", "--gpu=2"),
         ("-a 9,0-5:2,4%3", "--each=index=0,2,4,9 --max-concurrency=3"),
         ("--job 'a b' -p long --exclusive", "--name=a b"),
     ] {

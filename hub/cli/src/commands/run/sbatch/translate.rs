@@ -196,7 +196,11 @@ fn resource_options(directives: &Directives) -> Vec<String> {
     if let Some(mib) = directives.disk_mib {
         options.push(format!("--disk={mib}MiB"));
     }
-    if let Some(gpus) = directives.gpus.as_ref().or(directives.gres.as_ref())
+    let per_task = directives.gpus_per_task.as_ref();
+    options.extend(per_task.map(|each| variable("SLURM_GPUS_PER_TASK", format!("{}{}", each.prefix, each.count))));
+    let for_all_tasks =
+        per_task.map(|each| format!("{}{}", each.prefix, each.count.saturating_mul(process_count.unwrap_or(1))));
+    if let Some(gpus) = directives.gpus.as_ref().or(directives.gres.as_ref()).or(for_all_tasks.as_ref())
         && gpus != "0"
     {
         options.push(format!("--gpu={gpus}"));
