@@ -24,8 +24,8 @@ pub const NETWORK: [&str; 4] = ["/etc/gai.conf", "/etc/host.conf", "/etc/hosts",
 /// mount namespace, which cannot have its own versions.
 pub const USERS: [&str; 2] = ["/etc/group", "/etc/passwd"];
 /// The entries next to a `bin` folder that belong to the same software installation, and that tasks may therefore read
-/// too.
-const INSTALLATION: [&str; 6] = ["include", "lib", "lib64", "libexec", "pyvenv.cfg", "share"];
+/// too. The CUDA toolkit keeps its compiler in `nvvm`, and its headers and libraries in `targets`.
+const INSTALLATION: [&str; 8] = ["include", "lib", "lib64", "libexec", "nvvm", "pyvenv.cfg", "share", "targets"];
 /// The variables that list where languages and compilers look for libraries.
 const SEARCH_PATHS: &str = "CLASSPATH CPATH CPLUS_INCLUDE_PATH C_INCLUDE_PATH LD_LIBRARY_PATH LIBRARY_PATH NODE_PATH \
     OCTAVE_PATH PERL5LIB PKG_CONFIG_PATH PYTHONPATH RUBYLIB R_LIBS R_LIBS_SITE R_LIBS_USER";

@@ -12,8 +12,10 @@ use forge_tasks::command::{ClientPaths, EntryKind, InputFile, Outcome};
 /// How many bytes at the end of a failed task's stderr are searched for signs that the sandbox denied something.
 const TAIL_BYTES: u64 = 4096;
 const OPEN_MPI_DENIAL: &str = "socket() failed with errno=1";
+/// NCCL does not always say which system call has failed.
+const NCCL_FAILURE: &str = "NCCL error";
 const LANDLOCK_NOTE: &str = "forge: this agent cannot create user namespaces, so its sandbox denies localhost, /tmp, /dev/shm (which multiprocessing \
-needs) and, unless it runs as root, chmod (which compilers need). If that is the cause, require the software `sandbox-full`, or \
+and NCCL need) and, unless it runs as root, chmod (which compilers need). If that is the cause, require the software `sandbox-full`, or \
 have the agent's owner apply the remedy in its log.\n";
 const CONTAINER_NOTE: &str = "forge: this agent runs in a container, where its sandbox cannot tell localhost from the network. \
 If the task was denied a socket, the job has to ask for the network, and the agent to allow it.\n";
@@ -22,8 +24,10 @@ If the task was denied a socket, the job has to ask for the network, and the age
 pub fn explain(isolation: Isolation, outcome: &Outcome, logs: &Logs) -> Result<(), Fault> {
     let (note, denials): (&str, &[&str]) = match isolation {
         _ if outcome.is_success() => return Ok(()),
-        Isolation::Landlock => (LANDLOCK_NOTE, &["Permission denied", "Operation not permitted", OPEN_MPI_DENIAL]),
-        Isolation::Container => (CONTAINER_NOTE, &["Operation not permitted", OPEN_MPI_DENIAL]),
+        Isolation::Landlock => {
+            (LANDLOCK_NOTE, &["Permission denied", "Operation not permitted", OPEN_MPI_DENIAL, NCCL_FAILURE])
+        }
+        Isolation::Container => (CONTAINER_NOTE, &["Operation not permitted", OPEN_MPI_DENIAL, NCCL_FAILURE]),
         _ => return Ok(()),
     };
 

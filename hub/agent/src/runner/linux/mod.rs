@@ -172,6 +172,7 @@ fn allowed_calls(profile: &Profile, was_root: bool, has_sockets: bool, may_set_g
         internet_sockets: has_sockets,
         // Without a mount namespace, Unix sockets would reach the machine's services, such as Docker and systemd.
         unix_sockets: is_container || has_sockets && isolation.has_namespaces(),
+        cuda: profile.commands.as_ref().is_some_and(|commands| !commands.devices.is_empty()),
         runner_control: profile.commands.is_none(),
     }
 }

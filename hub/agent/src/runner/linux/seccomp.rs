@@ -25,6 +25,9 @@ pub struct Allowed {
     pub pinning: bool,
     pub internet_sockets: bool,
     pub unix_sockets: bool,
+    /// Whether tasks may do what NVIDIA's libraries need. CUDA listens on a Unix socket of the type `SOCK_SEQPACKET`
+    /// when it starts, and can call `memfd_create`. NCCL sizes its shared memory with `fallocate`.
+    pub cuda: bool,
     /// Whether tasks may signal the helper process that starts them, and change its scheduling. This is denied if that
     /// process runs several tasks in turn, because the next task would inherit the changes.
     pub runner_control: bool,
@@ -160,23 +163,13 @@ pub fn apply(allowed: Allowed) -> Result<(), seccompiler::Error> {
         // With an error number of 0, the call does nothing but appears to succeed.
         deny(always(&[libc::SYS_sched_setaffinity]), 0)?;
     }
-    if allowed.internet_sockets || allowed.unix_sockets {
-        let mut other_family = Vec::new();
-        if allowed.internet_sockets {
-            for family in [libc::AF_INET, libc::AF_INET6, libc::AF_NETLINK] {
-                other_family.push(condition(0, Ne, family as u64)?);
-            }
+    if !allowed.internet_sockets && !allowed.unix_sockets {
+        rules.extend(always(&[libc::SYS_connect]));
+        if !allowed.cuda {
+            rules.extend(always(&[libc::SYS_bind]));
         }
-        if allowed.unix_sockets {
-            other_family.push(condition(0, Ne, libc::AF_UNIX as u64)?);
-        }
-        // Deny all netlink protocols except `NETLINK_ROUTE`, which the C library needs to list the network interfaces.
-        let other_netlink =
-            vec![condition(0, Eq, libc::AF_NETLINK as u64)?, condition(2, Ne, libc::NETLINK_ROUTE as u64)?];
-        rules.insert(libc::SYS_socket, vec![SeccompRule::new(other_family)?, SeccompRule::new(other_netlink)?]);
-    } else {
-        rules.extend(always(&[libc::SYS_socket, libc::SYS_bind, libc::SYS_connect]));
     }
+    rules.insert(libc::SYS_socket, socket_rules(allowed)?);
     if !allowed.unix_sockets {
         // Deny datagram socket pairs, because such a socket can also send to any other Unix socket by its path. The bit
         // mask matches the types `SOCK_DGRAM` and `SOCK_RAW`.
@@ -197,8 +190,53 @@ pub fn apply(allowed: Allowed) -> Result<(), seccompiler::Error> {
     }
     rules.extend(setuid_rules(allowed)?);
     deny(rules, libc::EPERM)?;
-    deny(always(UNSUPPORTED), libc::EOPNOTSUPP)?;
-    deny(always(MISSING), libc::ENOSYS)
+    let mut unsupported = always(UNSUPPORTED);
+    if allowed.cuda {
+        // Without flags, the call is subject to the limit on the size of a file.
+        unsupported.insert(libc::SYS_fallocate, vec![when(1, Ne, 0)?]);
+    }
+    deny(unsupported, libc::EOPNOTSUPP)?;
+    let mut missing = always(MISSING);
+    if allowed.cuda {
+        // The driver already lets such a task hold memory that the sandbox cannot measure.
+        missing.remove(&libc::SYS_memfd_create);
+    }
+    deny(missing, libc::ENOSYS)
+}
+
+/// Returns the seccomp rules that match the calls of `socket` which are denied. Without any rule, all are.
+fn socket_rules(allowed: Allowed) -> Result<Vec<SeccompRule>, seccompiler::Error> {
+    use SeccompCmpOp::{Eq, MaskedEq, Ne};
+    /// The bits of a socket's type that are not flags.
+    const TYPE_MASK: u64 = 0xf;
+    let condition = |argument, operator, value: i32| {
+        SeccompCondition::new(argument, SeccompCmpArgLen::Dword, operator, value as u64)
+    };
+
+    let mut families = Vec::new();
+    if allowed.internet_sockets {
+        families.extend([libc::AF_INET, libc::AF_INET6, libc::AF_NETLINK]);
+    }
+    if allowed.unix_sockets || allowed.cuda {
+        families.push(libc::AF_UNIX);
+    }
+    if families.is_empty() {
+        return Ok(Vec::new());
+    }
+    let other_family = families.into_iter().map(|family| condition(0, Ne, family)).collect::<Result<_, _>>()?;
+    // Deny all netlink protocols except `NETLINK_ROUTE`, which the C library needs to list the network interfaces.
+    let other_netlink = vec![condition(0, Eq, libc::AF_NETLINK)?, condition(2, Ne, libc::NETLINK_ROUTE)?];
+    let mut rules = vec![SeccompRule::new(other_family)?, SeccompRule::new(other_netlink)?];
+    if !allowed.unix_sockets {
+        // CUDA needs none of the types with which services such as Docker, D-Bus and systemd listen.
+        for kind in [libc::SOCK_STREAM, libc::SOCK_DGRAM, libc::SOCK_RAW] {
+            rules.push(SeccompRule::new(vec![
+                condition(0, Eq, libc::AF_UNIX)?,
+                condition(1, MaskedEq(TYPE_MASK), kind)?,
+            ])?);
+        }
+    }
+    Ok(rules)
 }
 
 /// Returns the seccomp rules that match system calls which would create a setuid or setgid file. Such a file would let
