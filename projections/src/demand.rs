@@ -8,7 +8,7 @@
 use crate::adapter::UserFolder;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
-use forge_event::{AgentId, CommandConsent, Features, Gpus, JobSubmitted, ProjectId, Requirements, Resources};
+use forge_event::{AgentId, CommandConsent, Features, GpuUse, Gpus, JobSubmitted, ProjectId, Requirements, Resources};
 use serde::{Deserialize, Serialize};
 
 pub use forge_contract::units::size;
@@ -113,6 +113,12 @@ impl Demand {
         // Short shards may be sent ahead to wait in an agent's queue. All others reserve their resources.
         demand.sharing = demand.sharing_if(are_short);
         demand
+    }
+
+    /// Narrows the demand to the agents that compute built-in shards on their GPUs.
+    pub(crate) fn on_gpus(mut self) -> Demand {
+        self.features.extend([GpuUse::Used.feature()]);
+        self
     }
 
     /// Returns the submitter's folder and user if the tasks run in place, that is, directly in that folder on a shared

@@ -1,13 +1,17 @@
 //! GPU descriptions, for both agent capabilities and job requirements.
 
 mod load;
+mod usage;
 
 pub use load::{GpuLoad, GpuSet};
+pub use usage::GpuUse;
 
 use crate::limits::NAME_BYTES_MAX;
 use core::fmt;
 
 const GIB: &str = "GiB";
+/// The units that people write for a GPU's memory. All of them mean GiB, as "24 GB" does on a data sheet.
+const TYPED_UNITS: [&str; 6] = [GIB, "GB", "G", "gib", "gb", "g"];
 /// One GPU, in thousandths.
 pub const WHOLE_PERMILLE: u32 = 1000;
 /// Maximum number of GPUs of one agent.
@@ -64,8 +68,13 @@ pub struct Gpus<'a> {
 impl<'a> Gpus<'a> {
     pub const ANY: &'static str = "any";
 
-    /// Parses `MODEL[:COUNT[:MEMORY]]`, in which the model is optional. Returns `None` if `text` is malformed.
+    /// Parses `MODEL[:COUNT[:MEMORY]]` as a user types it, in which the model is optional. Returns `None` if `text` is
+    /// malformed.
     pub fn parse(text: &'a str) -> Option<Gpus<'a>> {
+        Gpus::parse_with(text, &TYPED_UNITS)
+    }
+
+    fn parse_with(text: &'a str, units: &[&str]) -> Option<Gpus<'a>> {
         // A number that is too large to be a count is a model, such as `4090`.
         let is_model = |part: &&str| {
             part.contains(char::is_alphabetic) || part.parse::<u32>().is_ok_and(|number| number > COUNT_MAX)
@@ -77,16 +86,17 @@ impl<'a> Gpus<'a> {
             None => Amount(WHOLE_PERMILLE),
         };
         let memory_gib = match parts.next() {
-            Some(memory) => memory.strip_suffix(GIB)?.parse().ok()?,
+            Some(memory) => units.iter().find_map(|unit| memory.strip_suffix(unit))?.parse().ok()?,
             None => 0,
         };
         let is_valid_name = !model.contains(char::is_control) && text.len() <= NAME_BYTES_MAX;
         if is_valid_name && parts.next().is_none() { Some(Gpus { model, permille, memory_gib }) } else { None }
     }
 
-    /// Parses leniently, since agents may report any string: a malformed one is taken as the model of a single GPU.
+    /// Parses the normal form that the log holds. Agents may report any string, so a malformed one is taken as the
+    /// model of a single GPU.
     pub fn of(text: &'a str) -> Gpus<'a> {
-        Gpus::parse(text).unwrap_or(Gpus { model: text, permille: WHOLE_PERMILLE, memory_gib: 0 })
+        Gpus::parse_with(text, &[GIB]).unwrap_or(Gpus { model: text, permille: WHOLE_PERMILLE, memory_gib: 0 })
     }
 
     /// Returns the number of devices that an agent has if it offers these GPUs.
@@ -168,6 +178,14 @@ mod tests {
         for wrong in ["0.3", "1.5", "0.75", "t4:0.0625", "0.025", "1/4", "-1", ".", "t4:5000000"] {
             assert_eq!(canonical(wrong), None, "`{wrong}`");
         }
+    }
+
+    #[test]
+    fn memory_may_be_written_as_on_a_data_sheet() {
+        for text in ["1:24GiB", "1:24GB", "1:24G", "1:24gb"] {
+            assert_eq!(Gpus::parse(text).map(|gpus| gpus.to_string()).as_deref(), Some("any:1:24GiB"), "{text}");
+        }
+        assert_eq!(Gpus::parse("1:24MB"), None);
     }
 
     #[test]

@@ -80,7 +80,7 @@ pub use event::{Category, Event, ProjectRef, ProviderRef};
 pub use failure::*;
 pub use failure_code::FailureCode;
 pub use features::Features;
-pub use gpu::{GpuLoad, GpuSet, Gpus};
+pub use gpu::{GpuLoad, GpuSet, GpuUse, Gpus};
 pub use id::*;
 pub use job_limits::{JobLimit, LimitUnit, Limits};
 pub use jobs::*;

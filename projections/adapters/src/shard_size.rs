@@ -6,6 +6,9 @@ use serde::{Deserialize, Serialize};
 
 /// Target run time per shard, according to the cost model.
 const SHARD_NS: u64 = 1_000_000_000;
+/// Target run time per shard on one CPU, if GPUs compute the job. A GPU for data centres needs about 30 ms for such a
+/// shard, so that the cost of leasing and merging it stays small. A CPU can still check it in reasonable time.
+const GPU_SHARD_NS: u64 = 20_000_000_000;
 /// Minimum run time per shard when splitting further to keep all CPUs busy.
 const SHARD_NS_MIN: u64 = 20_000_000;
 /// Target number of shards per CPU, so that CPUs finish at about the same time.
@@ -37,13 +40,25 @@ impl EqualShards {
 ///
 /// Unless the client set a size, shards run for about a second and every CPU gets several.
 pub fn cells_per_shard(cells: u64, cell_ns: u64, hints: PlanHints) -> u64 {
+    cells_for_target(cells, cell_ns, hints, SHARD_NS)
+}
+
+/// Like [`cells_per_shard`], for a job that GPUs can compute. If the fleet has any, shards may be much larger.
+///
+/// Every CPU still gets several shards. A shard that a CPU computes or checks therefore takes at most a fraction of the
+/// time that the whole job would take without GPUs.
+pub fn cells_per_gpu_shard(cells: u64, cell_ns: u64, hints: PlanHints) -> u64 {
+    cells_for_target(cells, cell_ns, hints, if hints.has_gpus { GPU_SHARD_NS } else { SHARD_NS })
+}
+
+fn cells_for_target(cells: u64, cell_ns: u64, hints: PlanHints, shard_ns: u64) -> u64 {
     if let Some(chosen) = hints.shard_cells {
         return chosen.clamp(1, cells.max(1));
     }
     let total_ns = u128::from(cells) * u128::from(cell_ns);
     let shard_count_if_each_takes = |ns: u64| u64::try_from(total_ns.div_ceil(u128::from(ns))).unwrap_or(u64::MAX);
     let shards_for_cpus = (u64::from(hints.cpus.max(1)) * SHARDS_PER_CPU).min(shard_count_if_each_takes(SHARD_NS_MIN));
-    cells.div_ceil(shard_count_if_each_takes(SHARD_NS).max(shards_for_cpus).max(1))
+    cells.div_ceil(shard_count_if_each_takes(shard_ns).max(shards_for_cpus).max(1))
 }
 
 /// Returns the largest number below `limit` that `fits`, by binary search. `fits` must be monotonic and hold for 0.
@@ -67,8 +82,9 @@ mod tests {
 
     #[test]
     fn shards_take_a_second_unless_cpus_would_idle() {
-        let cells_per_shard =
-            |cells, cell_ns, cpus| cells_per_shard(cells, cell_ns, PlanHints { shard_cells: None, cpus });
+        let cells_per_shard = |cells, cell_ns, cpus| {
+            cells_per_shard(cells, cell_ns, PlanHints { shard_cells: None, cpus, has_gpus: false })
+        };
         assert_eq!(cells_per_shard(10_000_000, 1000, 1), 1_000_000, "ten seconds make ten shards");
         assert_eq!(cells_per_shard(1_000_000, 1000, 4), 62_500, "one second makes four shards per CPU");
         assert_eq!(cells_per_shard(10_000, 1000, 64), 10_000, "ten milliseconds make one shard");

@@ -65,7 +65,13 @@ pub struct PlanHints {
     pub shard_cells: Option<u64>,
     /// The total CPUs of the agents that meet the job's requirements.
     pub cpus: u32,
+    /// Whether any of those agents computes built-in shards on a GPU.
+    pub has_gpus: bool,
 }
+
+/// A stage is computed on GPUs only if one CPU would need at least this long for all of it, because compiling its
+/// program for a GPU takes about as long.
+pub const GPU_STAGE_NS_MIN: u64 = 1_000_000_000;
 
 /// The plan of one stage of a job: how many shards it has, and the data that defines them.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -300,6 +306,12 @@ pub trait Adapter: Sync + Send + Debug {
     /// the stage is split.
     fn shard_costs(&self, spec: &[u8], plan: &Plan) -> ShardCosts {
         ShardCosts::even(plan.shard_count, 1, self.shard_cost_ns(spec, plan))
+    }
+
+    /// Returns whether an agent can compute the job's shards on a GPU, with the same bits as on a CPU. The scheduler
+    /// asks this for each assignment, so it must be cheap.
+    fn runs_on_gpus(&self, _spec: &[u8]) -> bool {
+        false
     }
 
     /// Returns an upper bound on what an agent needs for any one shard of a stage. It is reserved while the shard runs.

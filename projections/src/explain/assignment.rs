@@ -162,6 +162,7 @@ fn why_agent(placement: Option<&Placement>, role: Role) -> &'static str {
         Some(Preference::StaysLonger) => {
             "The agent with the lowest cost (expected time to a result) would have shut down too soon for the task"
         }
+        Some(Preference::Gpu) => "The agent had a free GPU, which computes such a shard much faster than a CPU",
         Some(Preference::Anchor) => {
             "The agent was an idle anchor (an agent that the operator trusts), whose result needs no confirmation"
         }
@@ -186,6 +187,7 @@ fn compared_agents(placement: &Placement) -> Vec<ComparedAgent> {
             (Comparison::Dropped(Dropped::HasGpus), _) => "kept for work that needs its GPUs",
             (Comparison::Dropped(Dropped::IsPooled), _) => "left idle, so that its pool can shut it down",
             (_, Some(Preference::StaysLonger)) => "shuts down too soon, or costs more",
+            (_, Some(Preference::Gpu)) => "an agent with a free GPU was preferred",
             (_, Some(Preference::Anchor)) => "an idle anchor (trusted agent) was preferred",
             (Comparison::Costed(cost), _) if chosen_cost.is_some_and(|best| best.total_ns() == cost.total_ns()) => {
                 "equal cost, but a worse rank"

@@ -7,7 +7,7 @@
 use crate::demand::Demand;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
-use forge_event::{Capabilities, CommandConsent, Features, Gpus, ProviderId, UserId};
+use forge_event::{Capabilities, CommandConsent, Features, GpuUse, Gpus, ProviderId, UserId};
 use serde::{Deserialize, Serialize};
 
 /// Agents with the same capabilities, with memory rounded down to a power of two.
@@ -88,6 +88,11 @@ impl AgentClass {
             && required.software.iter().all(|name| self.software.contains(name))
             && u32::from(self.memory_log2) >= required.memory_bytes.checked_ilog2().unwrap_or(0)
             && features.iter().all(|name| self.knows(name))
+    }
+
+    /// Returns whether agents of this class compute built-in shards on their GPUs.
+    pub fn uses_gpus(&self) -> bool {
+        self.gpu.is_some() && self.features.as_ref().and_then(GpuUse::reported_in) == Some(GpuUse::Used)
     }
 
     /// Returns whether agents of this class know an adapter version or a task option.

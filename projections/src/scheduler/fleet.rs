@@ -154,6 +154,18 @@ impl Fleet {
             && agent.jobs.is_some_and(|(_, newest)| newest >= first_job)
     }
 
+    /// Returns whether an agent would compute a built-in shard on a GPU now: it uses its GPUs for that, and tasks have
+    /// left one of them wholly free.
+    pub fn has_free_gpu(&self, id: AgentId) -> bool {
+        self[id].free().gpu_permille >= forge_event::gpu::WHOLE_PERMILLE
+            && self.class_of(id).is_some_and(AgentClass::uses_gpus)
+    }
+
+    /// Returns whether any agent that uses its GPUs for built-in shards can take another lease.
+    pub(crate) fn any_ready_uses_gpus(&self) -> bool {
+        self.classes.iter().any(|(number, class)| self.ready_counts[number as usize] > 0 && class.uses_gpus())
+    }
+
     pub(crate) fn any_ready(&self) -> bool {
         !self.ready.is_empty()
     }

@@ -214,11 +214,15 @@ impl World {
         self.agents.connected().filter(|id| self.scheduler.fleet().meets(*id, demand))
     }
 
-    /// Returns the total CPUs of [`World::agents_for`].
-    pub fn cpus_for(&self, demand: &Demand) -> u32 {
-        self.agents_for(demand)
-            .filter_map(|id| self.agents[id].session)
-            .fold(0, |sum, session| sum.saturating_add(session.cpus))
+    /// Returns what the plan of a job's next stage may depend on.
+    pub fn plan_hints(&self, job: &forge_event::JobSubmitted) -> crate::adapter::PlanHints {
+        let mut hints = crate::adapter::PlanHints { shard_cells: job.shard_cells, ..Default::default() };
+        for id in self.agents_for(&Demand::of_job(job)) {
+            let cpus = self.agents[id].session.map_or(0, |session| session.cpus);
+            hints.cpus = hints.cpus.saturating_add(cpus);
+            hints.has_gpus |= self.scheduler.fleet().class_of(id).is_some_and(|class| class.uses_gpus());
+        }
+        hints
     }
 
     /// Estimates the run time of a shard that the cost model puts at `cost_ns`, averaged over the matching agents'

@@ -76,6 +76,10 @@ impl Adapter for Marked {
         shard_seconds(&serde_json::from_slice(spec).unwrap_or_default()).saturating_mul(1_000_000_000)
     }
 
+    fn runs_on_gpus(&self, _: &[u8]) -> bool {
+        true
+    }
+
     fn payload(&self, _: &[u8], _: &[u8], _: ShardIndex) -> Vec<u8> {
         Vec::new()
     }

@@ -7,11 +7,11 @@ use crate::marked::{self, Marked};
 use crate::rng::SimRng;
 use crate::setup;
 use forge_event::{
-    AgentId, AgentLost, DurationMs, Epoch, Event, Fact, JobId, JobSubmitted, LeaseExpired, LeaseId, LeaseRevoked,
-    LostReason, ProjectId, ProviderId, RequeueReason, Timestamp, Verify,
+    AgentId, AgentLost, Capabilities, DurationMs, Epoch, Event, Fact, Features, GpuUse, JobId, JobSubmitted,
+    LeaseExpired, LeaseId, LeaseRevoked, LostReason, ProjectId, ProviderId, RequeueReason, Timestamp, Verify,
 };
 use forge_memory_hub::MemoryHub;
-use forge_memory_hub::facts::{received, submission};
+use forge_memory_hub::facts::{capabilities, joined, received, submission};
 use forge_projections::genesis::PROJECT;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -37,6 +37,12 @@ struct SimulatedAgent {
     tasks: VecDeque<LeaseId>,
     /// The shard being computed.
     running: Option<LeaseId>,
+}
+
+impl SimulatedAgent {
+    fn new(speed: Speed) -> SimulatedAgent {
+        SimulatedAgent { speed, epoch: 1, tasks: VecDeque::new(), running: None }
+    }
 }
 
 /// Timestamps in a job's lifecycle.
@@ -75,6 +81,10 @@ pub struct Cluster {
     pub accepted: BTreeMap<ProjectId, u64>,
     /// Attempts that agents started, whether or not the result was accepted.
     pub attempts_started: u64,
+    /// The number of spot checks that each agent has been given.
+    pub checks: BTreeMap<AgentId, u64>,
+    /// The agents that compute on a GPU.
+    gpus: BTreeSet<AgentId>,
     rng: SimRng,
 }
 
@@ -93,6 +103,8 @@ impl Cluster {
             jobs: BTreeMap::new(),
             accepted: BTreeMap::new(),
             attempts_started: 0,
+            checks: BTreeMap::new(),
+            gpus: BTreeSet::new(),
             rng: SimRng::of(seed, "durations"),
         }
     }
@@ -100,9 +112,30 @@ impl Cluster {
     /// Adds agents as anchors, because agents on probation would get few shards at first.
     pub fn add_agents(&mut self, count: usize, speed: Speed) -> Vec<AgentId> {
         let ids: Vec<AgentId> = (0..count).map(|_| self.hub.agent(self.provider, true, 1)).collect();
-        let worker = || SimulatedAgent { speed, epoch: 1, tasks: VecDeque::new(), running: None };
-        self.workers.extend(ids.iter().map(|id| (*id, worker())));
+        self.workers.extend(ids.iter().map(|id| (*id, SimulatedAgent::new(speed))));
         ids
+    }
+
+    /// Adds an agent on probation with a provider of its own, which may compute on a GPU.
+    pub fn add_independent_agent(&mut self, speed: Speed, uses_gpu: bool) -> AgentId {
+        let provider = self.hub.provider(&format!("provider {}", self.workers.len()));
+        let agent = self.hub.enrol(provider, false);
+        let mut offer = capabilities();
+        if uses_gpu {
+            let features = Features::from_iter([Features::adapter(marked::KIND, 1), GpuUse::Used.feature()]);
+            offer = Capabilities { gpu: Some("h200".into()), features: Some(features), ..offer };
+            self.gpus.insert(agent);
+        }
+        self.hub.commit_one(joined(agent, 1, 1, offer).into());
+        self.workers.insert(agent, SimulatedAgent::new(speed));
+        agent
+    }
+
+    /// Submits a job with spot checks, whose shards take a CPU `seconds` each by the cost model.
+    pub fn submit_checked(&mut self, shards: u64, seconds: u64) -> JobId {
+        let submitted = submission(marked::KIND, 1, marked::timed_spec(shards, seconds), Some(Verify::Standard));
+        let job = JobId::from_event(self.hub.request(submitted.into()));
+        self.start(job)
     }
 
     /// Disconnects an agent in the middle of its work.
@@ -186,10 +219,23 @@ impl Cluster {
         loop {
             let decisions = self.hub.take_decisions();
             if decisions.is_empty() {
-                return;
+                return self.check_that_no_gpu_waits_for_a_cpu();
             }
             decisions.iter().for_each(|decision| self.follow(decision));
         }
+    }
+
+    /// Checks the invariant that a GPU is idle only if every shard that a CPU is working on is on a GPU too.
+    fn check_that_no_gpu_waits_for_a_cpu(&self) {
+        let scheduler = &self.hub.world.scheduler;
+        let Some(idle) = self.gpus.iter().find(|gpu| scheduler.fleet()[**gpu].leases == 0) else { return };
+        let work_on = |is_gpu: bool| {
+            let grants = scheduler.leases().iter().filter(|(agent, _)| self.gpus.contains(agent) == is_gpu);
+            let leases = grants.filter(|(_, grant)| grant.role.is_work()).flat_map(|(_, grant)| grant.leases());
+            BTreeSet::from_iter(leases.map(|lease| (lease.job, lease.shard)))
+        };
+        let only_on_cpus = &work_on(false) - &work_on(true);
+        assert!(only_on_cpus.is_empty(), "the GPU of {idle} is idle while CPUs compute {only_on_cpus:?}");
     }
 
     /// Starts an idle agent's next shard, if any.
@@ -208,6 +254,9 @@ impl Cluster {
         match decision {
             Event::ShardAssigned(e) => {
                 self.jobs.entry(e.job).and_modify(|times| times.started = times.started.or(Some(self.now)));
+                if !e.role.is_work() {
+                    *self.checks.entry(e.agent).or_default() += e.shards.count();
+                }
                 let leases = e.shards.iter().map(|shard| LeaseId { job: e.job, shard, attempt: e.attempt });
                 if let Some(worker) = self.workers.get_mut(&e.agent) {
                     worker.tasks.extend(leases);

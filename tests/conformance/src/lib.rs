@@ -185,7 +185,7 @@ impl TestJob<'_> {
         loop {
             assert!(done.len() < STAGES_MAX, "planning exceeds {STAGES_MAX} stages");
             let plan = with_progress(&checked.spec, &done, |progress| {
-                self.adapter.plan(progress, PlanHints { shard_cells, cpus: 2 }, self.blobs)
+                self.adapter.plan(progress, PlanHints { shard_cells, cpus: 2, has_gpus: false }, self.blobs)
             });
             let plan = plan.map_err(fault)?;
             assert!((1..=SHARDS_MAX).contains(&plan.shard_count), "a stage must have 1 to {SHARDS_MAX} shards");

@@ -95,7 +95,9 @@ fn run(kind: &str, spec: Value, shard_cells: Option<u64>, blobs: &MemoryBlobs, k
             return largest.get();
         }
         let mut plan = None;
-        on_hub("planning", &mut |blobs| plan = Some(adapter.plan(&past, PlanHints { shard_cells, cpus: 1 }, blobs)));
+        on_hub("planning", &mut |blobs| {
+            plan = Some(adapter.plan(&past, PlanHints { shard_cells, cpus: 1, has_gpus: false }, blobs))
+        });
         let plan = plan.expect("the work has run").expect("the stage can be planned");
         let declared = adapter.shard_resources(spec, &plan).memory_bytes;
         let mut accumulator = adapter.new_accumulator(spec, &plan.body);

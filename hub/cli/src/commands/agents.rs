@@ -268,7 +268,7 @@ fn line(reserved: Reserved) -> String {
 }
 
 fn gpus(agent: &Agent) -> String {
-    join(&agent.gpu, "", |gpu| format!("{} ({gpu})", line(agent.reserved_gpus())))
+    join(&agent.described_gpus(), "", |gpu| format!("{} ({gpu})", line(agent.reserved_gpus())))
 }
 
 fn trust_change(agent: &Agent) -> String {

@@ -284,7 +284,7 @@ fn machine(agent: &Agent) -> Html {
         .add_if(!agent.host.is_empty(), "Host", &agent.host)
         .add_if(!agent.release.is_empty(), "Release", &agent.release)
         .add("CPU class", &agent.class)
-        .add_if_some("GPU", agent.gpu.as_ref())
+        .add_if_some("GPU", agent.described_gpus())
         .add_if(!software.is_empty(), "Software", software)
         .add("Job kinds", agent.accepted_kinds())
         .add("Commands", agent.accepted_commands())

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use utoipa::ToSchema;
 
 pub use forge_contract::states::{AgentState, EnrolmentState};
-pub use forge_event::{TrustLevel, TrustReason};
+pub use forge_event::{GpuUse, TrustLevel, TrustReason};
 
 /// The measured speed of one CPU class on one job kind.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
@@ -115,6 +115,10 @@ pub struct Agent {
     /// The agent's GPUs as `MODEL:COUNT:MEMORY`, with the memory per GPU. Count and memory are omitted if unknown.
     #[schema(example = "a100:4:80GiB")]
     pub gpu: Option<String>,
+    /// Whether the agent computes `monte_carlo` shards on its GPUs. Null if it has none, or if its release cannot.
+    #[serde(default)]
+    #[schema(value_type = Option<schema::GpuUse>)]
+    pub gpu_use: Option<GpuUse>,
     pub memory_bytes: u64,
     pub region: String,
     pub software: Vec<String>,
@@ -202,6 +206,15 @@ impl Agent {
     /// Returns the GPUs that shards have reserved, and the agent's capacity.
     pub fn reserved_gpus(&self) -> Reserved {
         Reserved::Count(self.reserved.gpus, self.capacity.gpus)
+    }
+
+    /// Describes the agent's GPUs, and says whether built-in shards are computed on them.
+    pub fn described_gpus(&self) -> Option<String> {
+        let gpus = self.gpu.as_ref()?;
+        Some(match self.gpu_use {
+            Some(state) => format!("{gpus}, {}", state.describe()),
+            None => gpus.clone(),
+        })
     }
 
     /// Returns the disk space that shards have reserved, and the agent's capacity.

@@ -26,6 +26,7 @@ macro_rules! enum_schemas {
 enum_schemas! {
     AgentState in forge_contract::states: "Whether an agent is connected and accepting work.";
     EnrolmentState in forge_contract::states: "Whether an enrolment token can be used, and if not, why.";
+    GpuUse in forge_event: "Whether an agent computes built-in shards on its GPUs (`used`), or why it does not.";
     JobState in forge_contract::states: "The state of a job. `succeeded`, `failed` and `cancelled` are terminal.";
     Mismatch in forge_contract::states: "Why an agent cannot run a job: its state, or the first requirement that it does not meet.";
     PoolState in forge_contract::states: "Whether a pool, which is a provider's source of agents, is starting machines \

@@ -100,7 +100,7 @@ request! {
         /// whole GPU. A count of 0.5, 0.25 or 0.125 shares a GPU with other tasks.
         gpu: Option<String> = optional(gpus()),
         /// Memory to reserve for each shard or task. A kind's own estimate applies if it is higher. For a task, this is
-        /// also its limit, and defaults to 1 GiB.
+        /// also its limit, and defaults to 1 GiB, or to 4 GiB for each GPU.
         memory_bytes: Option<u64> = optional(Type::Integer(0..=u64::MAX)) in "bytes",
         /// Disk space to reserve for each shard or task. A kind's own estimate applies if it is higher.
         disk_bytes: Option<u64> = optional(Type::Integer(0..=u64::MAX)) in "bytes",
@@ -152,7 +152,7 @@ fn gpus() -> Type {
         let is_model = |name: String| name != "none" && !name.ends_with("gib");
         Gpus::parse(text).is_some_and(|gpus| gpus.permille > 0 && is_model(gpus.model.to_lowercase()))
     };
-    let expected = "a model, a count, a share (0.5, 0.25 or 0.125), MODEL:COUNT or, with memory in GiB, COUNT:MEMORY or \
+    let expected = "a model, a count, a share (0.5, 0.25 or 0.125), MODEL:COUNT or, with memory in GB or GiB, COUNT:MEMORY or \
         MODEL:COUNT:MEMORY (omit it for no GPU)";
     format(expected, "a100:2:40GiB", keywords, accepts)
 }
@@ -240,7 +240,9 @@ pub fn read(body: &Value, project: ProjectId, adapters: &dyn Adapters) -> Result
     let mut requirements = request.requirements.map(Requirements::from).unwrap_or_default();
     requirements.software.extend(adapter.policy(&checked.spec).software);
     if requirements.memory_bytes == 0 {
-        requirements.memory_bytes = adapter.tasks().map_or(0, |tasks| tasks.default_memory_bytes(&checked.spec));
+        let gpu_count = requirements.resources().gpu_permille.div_ceil(forge_event::gpu::WHOLE_PERMILLE);
+        requirements.memory_bytes =
+            adapter.tasks().map_or(0, |tasks| tasks.default_memory_bytes(&checked.spec, gpu_count));
     }
     for names in [&mut requirements.regions, &mut requirements.software] {
         names.sort_unstable();

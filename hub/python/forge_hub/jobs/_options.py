@@ -44,7 +44,7 @@ class JobOptions(TypedDict, total=False):
         CPUs to reserve for each task, by default one.
     memory, disk : int or str
         Memory and disk space to reserve for each task, in bytes or like ``"2G"`` or ``"512MiB"``.
-        On a cluster, your own code gets 1 GiB of memory by default.
+        On a cluster, your own code gets 1 GiB of memory by default, or 4 GiB per GPU.
     gpu : int, float or str
         A count, a share of one GPU (0.5, 0.25 or 0.125), a model, or ``"MODEL:COUNT:MEMORY"``.
     regions, software : str or sequence of str

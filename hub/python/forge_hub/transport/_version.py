@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 #: A test compares these with the version of the `forge` program.
-RELEASE = "0.4.0"
+RELEASE = "0.4.1"
 CLUSTER_FORMAT = 4
 
 

@@ -46,6 +46,7 @@ pub fn agent(id: AgentId, agent: &AgentRecord, world: &World) -> Agent {
         lease_limit: Some(reputation.lease_limit().min(scheduled.window_max())),
         class: capabilities.cpu_class.clone(),
         gpu: capabilities.gpu.clone(),
+        gpu_use: capabilities.features.as_ref().and_then(forge_event::GpuUse::reported_in),
         memory_bytes: capabilities.memory_bytes,
         region: capabilities.region.clone(),
         software: capabilities.software.clone(),

@@ -5,8 +5,7 @@ use super::inputs::plan_tasks;
 use super::lineage;
 use forge_event::limits::{INLINE_BYTES_MAX, JOB_SHARDS_MAX};
 use forge_event::{EffectFailure, Fact, JobId, Run, StagePlanned};
-use forge_projections::adapter::{Plan, PlanHints};
-use forge_projections::demand::Demand;
+use forge_projections::adapter::Plan;
 
 /// Plans one stage of a job, and returns the fact that records the plan.
 ///
@@ -15,11 +14,10 @@ use forge_projections::demand::Demand;
 pub fn run(context: Context<'_>, job: JobId, stage: u16, try_number: u8) -> Result<Fact, EffectFailure> {
     let found = context.hub.read(|world| {
         let record = world.jobs.get(job)?;
-        Some((record.shard_count, record.submitted.shard_cells, world.cpus_for(&Demand::of_job(&record.submitted))))
+        Some((record.shard_count, world.plan_hints(&record.submitted)))
     });
     // The defaults are never used: for an unknown job, `with_adapter` fails below.
-    let (first_shard, shard_cells, cpus) = found.unwrap_or_default();
-    let hints = PlanHints { shard_cells, cpus };
+    let (first_shard, hints) = found.unwrap_or_default();
     let submitted = context.hub.read(|world| world.jobs.get(job).map(|job| job.submitted.clone()));
     let plan = with_adapter(context, job, |adapter, progress, blobs| match adapter.tasks().zip(submitted.as_ref()) {
         None => Ok(adapter.plan(progress, hints, blobs)?),

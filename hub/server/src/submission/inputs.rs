@@ -11,8 +11,7 @@ use crate::storage::blobs::{Owner, View};
 use forge_api::{Code, Problem};
 use forge_event::limits::INPUT_PATH_BYTES_MAX;
 use forge_event::{Digest, FailureCode, JobId, JobSubmitted, ProjectId, UserId};
-use forge_projections::adapter::{Adapter, Blobs, Fault, JobProgress, Plan, PlanHints, SpecFault};
-use forge_projections::demand::Demand;
+use forge_projections::adapter::{Adapter, Blobs, Fault, JobProgress, Plan, SpecFault};
 use forge_projections::{FieldFault, rules};
 use forge_tasks::command::manifest;
 use std::cell::RefCell;
@@ -110,10 +109,9 @@ pub async fn preview_plan(requester: &Requester, validated: &Validated) -> Resul
     let adapter = validated.adapter;
     let fact = validated.fact.clone();
     let has_bucket = requester.blobs.bucket().is_some();
-    let cpus = hub.read(|world| world.cpus_for(&Demand::of_job(&fact)));
+    let hints = hub.read(|world| world.plan_hints(&fact));
     let work = move |view: View<'_>, meter: &Meter| {
         let blobs = DraftBlobs::new(&hub, fact.project, &view, PREVIEW_BYTES_MAX);
-        let hints = PlanHints { shard_cells: fact.shard_cells, cpus };
         let plan = adapter.plan(&JobProgress::new(&fact.spec), hints, &meter.watch(&blobs));
         plan.map_err(|fault| problem_of(in_spec(adapter, fault), has_bucket))
     };

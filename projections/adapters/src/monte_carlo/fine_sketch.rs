@@ -86,6 +86,19 @@ impl FineSketch {
         self.merged(&FineSketch { shift: FINEST, buckets })
     }
 
+    /// Returns how many low bits of a value its bucket's key leaves out, and the keys in ascending order.
+    pub fn keys(&self) -> (u8, impl Iterator<Item = u64>) {
+        (self.shift, self.buckets.iter().map(|(key, _)| *key))
+    }
+
+    /// Counts `count` more values in the bucket at this position among the [keys](FineSketch::keys).
+    ///
+    /// # Panics
+    /// If there is no such bucket.
+    pub fn add_to_bucket(&mut self, position: usize, count: u64) {
+        self.buckets[position].1 += count;
+    }
+
     /// Widens the buckets so that they ignore the lowest `shift` bits of a value.
     fn coarsen(&mut self, shift: u8) {
         let extra_shift = shift - self.shift;

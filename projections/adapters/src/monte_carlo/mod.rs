@@ -11,7 +11,7 @@ pub(crate) mod fields;
 pub mod fine_sketch;
 pub mod hist;
 pub mod model;
-mod order;
+pub mod order;
 mod params;
 pub mod payload;
 pub mod plan;
@@ -122,6 +122,11 @@ impl Adapter for MonteCarlo {
         let spec = parse_checked::<Spec>(spec);
         let ShardLayout { cells, values, .. } = layout(&plan.body);
         ShardCosts::even(spec.samples, cells, plan::sample_cost_ns(&spec, values))
+    }
+
+    fn runs_on_gpus(&self, spec: &[u8]) -> bool {
+        // A canonical spec starts with its model, so nothing has to be parsed.
+        !spec.starts_with(br#"{"model":"bootstrap""#)
     }
 
     fn shard_resources(&self, spec: &[u8], plan: &Plan) -> Resources {

@@ -169,6 +169,11 @@ pub enum Model {
 }
 
 impl Model {
+    /// Returns whether a GPU can compute the model's samples.
+    pub fn runs_on_gpus(&self) -> bool {
+        !matches!(self, Model::Bootstrap { .. })
+    }
+
     /// Returns the number of time steps per path, or 1 for models without paths.
     pub fn steps(&self) -> u32 {
         match self {

@@ -6,7 +6,7 @@ use super::payload::{self, Payload};
 use super::quantiles::interval_ranks;
 use super::spec::Spec;
 use super::tail::{self, TAIL_SAMPLES_MAX};
-use crate::shard_size::{EqualShards, cells_per_shard};
+use crate::shard_size::{EqualShards, cells_per_gpu_shard, cells_per_shard};
 use alloc::format;
 use alloc::vec::Vec;
 use forge_contract::adapter::{Plan, PlanHints};
@@ -108,7 +108,8 @@ pub fn plan(spec: &Spec, values: u64, hints: PlanHints) -> Plan {
 fn choose_cells(spec: &Spec, values: u64, hints: PlanHints) -> u64 {
     let cost = sample_cost_ns(spec, values);
     let shards_max = if spec.needs_distribution() { BLOB_SHARDS_MAX } else { SHARDS_PLANNED_MAX };
-    cells_per_shard(spec.samples, cost, hints).max(spec.samples.div_ceil(shards_max))
+    let size = if spec.model().runs_on_gpus() { cells_per_gpu_shard } else { cells_per_shard };
+    size(spec.samples, cost, hints).max(spec.samples.div_ceil(shards_max))
 }
 
 /// Returns the payload of a shard.
@@ -205,7 +206,7 @@ mod tests {
     }
 
     fn hints(cpus: u32) -> PlanHints {
-        PlanHints { shard_cells: None, cpus }
+        PlanHints { shard_cells: None, cpus, has_gpus: false }
     }
 
     #[test]
@@ -221,6 +222,14 @@ mod tests {
     }
 
     #[test]
+    fn gpus_get_larger_shards_unless_cpus_would_idle() {
+        let with_gpus = |cpus| PlanHints { has_gpus: true, ..hints(cpus) };
+        let large = spec(0.2, json!({"samples": 1_000_000_000_000u64}));
+        assert_eq!([hints(16), with_gpus(16)].map(|hints| plan(&large, 0, hints).shard_count), [7000, 350]);
+        assert_eq!(plan(&large, 0, with_gpus(1000)).shard_count, 4000);
+    }
+
+    #[test]
     fn exact_tail_does_not_multiply_the_shards() {
         let exact = spec(0.2, json!({"samples": 1_000_000_000, "quantiles": [0.9995], "exact_tail": true}));
         assert_eq!(tail_lengths(&exact), [0, 501_387]);
@@ -231,7 +240,7 @@ mod tests {
     fn shards_cover_the_samples_once() {
         for (samples, cells) in [(10, 3), (9, 3), (1, 1), (7, 100)] {
             let spec = spec(0.2, json!({"samples": samples}));
-            let plan = plan(&spec, 0, PlanHints { shard_cells: Some(cells), cpus: 1 });
+            let plan = plan(&spec, 0, PlanHints { shard_cells: Some(cells), cpus: 1, has_gpus: false });
             let layout = ShardLayout::decode(&plan.body).expect("valid plan");
             let mut next = 0;
             for shard in 0..plan.shard_count as u32 {

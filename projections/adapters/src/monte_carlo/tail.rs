@@ -57,6 +57,11 @@ impl Largest {
         }
     }
 
+    /// Returns the [`order::key`] that a value must exceed to be selected.
+    pub fn threshold(&self) -> i64 {
+        self.threshold
+    }
+
     /// Returns the selected values in descending order.
     pub fn tail(&mut self) -> Vec<FloatBits> {
         self.kept.sort_unstable();

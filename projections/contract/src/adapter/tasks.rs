@@ -56,7 +56,8 @@ pub trait TaskAdapter: Adapter {
     }
 
     /// Returns the memory requirement of a job whose client states none, or 0 if [`Adapter::shard_resources`] suffices.
-    fn default_memory_bytes(&self, _spec: &[u8]) -> u64 {
+    /// Each task uses `gpu_count` GPUs, where a share counts as one.
+    fn default_memory_bytes(&self, _spec: &[u8], _gpu_count: u32) -> u64 {
         0
     }
 

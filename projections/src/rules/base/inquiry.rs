@@ -37,6 +37,8 @@ pub enum Preference {
     /// The chosen agent is an anchor, which the operator trusts. Any other agent's result would have needed
     /// confirmation.
     Anchor,
+    /// The chosen agent would compute the shard on a GPU.
+    Gpu,
     /// The chosen agent had already built the task's software, or the task was being moved to it. No other agent was
     /// considered.
     Prepared,

@@ -7,6 +7,7 @@ pub mod blobs;
 pub mod candidates;
 pub mod decider;
 pub mod funding;
+pub mod gpus;
 pub mod history;
 pub mod inquiry;
 pub mod jobs;

@@ -17,6 +17,7 @@ use super::verdicts::{abandon, judge_answers};
 use crate::demand::Demand;
 use crate::random::Random;
 use crate::rules::base::decider::Decider;
+use crate::rules::base::gpus::gpu_demand;
 use crate::rules::base::leases::{Assignment, agents_to_withhold, grant, usable_count};
 use crate::verification::SpotCheck;
 use crate::world::World;
@@ -271,7 +272,8 @@ fn choose(d: &Decider<'_>, eligibility: &mut Eligibility<'_>, pending: &Pending)
     if must_wait { VerifierSearch::Busy } else { VerifierSearch::None }
 }
 
-/// Searches for an eligible agent with room for a check. Providers that have not computed the shard yet are preferred.
+/// Searches for an eligible agent with room for a check. Providers that have not computed the shard yet are preferred,
+/// and then agents that would compute it on a GPU.
 fn find(d: &Decider<'_>, eligibility: &Eligibility<'_>, pending: &Pending) -> VerifierSearch {
     let Eligibility { world, check, demand, .. } = eligibility;
     let fleet = world.scheduler.fleet();
@@ -309,16 +311,30 @@ fn find(d: &Decider<'_>, eligibility: &Eligibility<'_>, pending: &Pending) -> Ve
     let seen_max = world.scheduler.search_limit(AGENTS_SEEN_MAX);
     let sample =
         || world.agents.connected_from_random(Random(seed)).take(seen_max).filter(|id| has_room(id) && is_eligible(id));
-    let best = || {
-        world.scheduler.best_agent(
-            (job, &world.jobs[job], check.result.lease.shard),
-            demand,
-            |id| is_eligible(&id) && has_room(&id),
-            |_, _| (),
-        )
+    let shard = check.result.lease.shard;
+    let best = |demand: &Demand, is_wanted: &dyn Fn(&AgentId) -> bool| {
+        let suits = |id| is_wanted(&id) && is_eligible(&id) && has_room(&id);
+        world.scheduler.best_agent((job, &world.jobs[job], shard), demand, suits, |_, _| ())
     };
-    if let Some(agent) = sample().find(is_new_provider).or_else(|| sample().next()).or_else(best) {
-        return VerifierSearch::Free(agent);
+    // Any agent can claim to have a GPU. The checks that were marked for an anchor ignore that claim, so that two
+    // accomplices cannot get all of each other's checks.
+    let gpu_demand = if check.by_anchor { None } else { gpu_demand(d, (job, shard), demand) };
+    let on_gpu = |is_wanted: &dyn Fn(&AgentId) -> bool| {
+        let gpu_demand = gpu_demand.as_ref()?;
+        let has_gpu = |id: &AgentId| fleet.has_free_gpu(*id) && is_wanted(id);
+        if let Some(agent) = sample().find(has_gpu).or_else(|| best(gpu_demand, &has_gpu)) {
+            return Some(VerifierSearch::Free(agent));
+        }
+        // A GPU that is busy with this job has room again long before a CPU would have finished.
+        let mut holders = world.scheduler.leases().of_job(job).map(|(holder, _)| holder);
+        if holders.any(|id| has_gpu(&id) && is_eligible(&id)) { Some(VerifierSearch::Busy) } else { None }
+    };
+    let found = on_gpu(&is_new_provider)
+        .or_else(|| sample().find(is_new_provider).map(VerifierSearch::Free))
+        .or_else(|| on_gpu(&|_| true))
+        .or_else(|| sample().next().or_else(|| best(demand, &|_| true)).map(VerifierSearch::Free));
+    if let Some(found) = found {
+        return found;
     }
     // Also wait for an eligible agent that has only just disconnected, because it usually returns within seconds.
     let may_return = || fleet.in_grace().any(|id| eligibility.allows_once_connected(id));

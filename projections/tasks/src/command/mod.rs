@@ -266,8 +266,8 @@ impl TaskAdapter for Command {
         if spec.checkpoint.is_empty() { spec.options.unrepeatable() } else { Some("checkpoints") }
     }
 
-    fn default_memory_bytes(&self, spec: &[u8]) -> u64 {
-        parse_checked::<Spec>(spec).options.default_memory_bytes()
+    fn default_memory_bytes(&self, spec: &[u8], gpu_count: u32) -> u64 {
+        parse_checked::<Spec>(spec).options.default_memory_bytes(gpu_count)
     }
 
     fn accepts_files(&self) -> bool {

@@ -23,6 +23,8 @@ pub const LOG_BYTES_MAX: u64 = 256 << 20;
 const WHEELS_MAX: usize = 128;
 /// The memory that each task gets if its job does not specify an amount.
 const MEMORY_BYTES_DEFAULT: u64 = 1 << 30;
+/// The default for each of a task's GPUs. CUDA's libraries alone take more than [`MEMORY_BYTES_DEFAULT`].
+const GPU_MEMORY_BYTES_DEFAULT: u64 = 4 << 30;
 
 forge_spec::described! {
     /// How tasks run, as opposed to what they compute.
@@ -250,7 +252,8 @@ impl TaskOptions {
     }
 
     /// Returns the memory that each task gets if its job does not specify an amount.
-    pub(crate) fn default_memory_bytes(&self) -> u64 {
-        MEMORY_BYTES_DEFAULT.min(self.max_memory_bytes.unwrap_or(u64::MAX))
+    pub(crate) fn default_memory_bytes(&self, gpu_count: u32) -> u64 {
+        let bytes = MEMORY_BYTES_DEFAULT.max(GPU_MEMORY_BYTES_DEFAULT * u64::from(gpu_count));
+        bytes.min(self.max_memory_bytes.unwrap_or(u64::MAX))
     }
 }

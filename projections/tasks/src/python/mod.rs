@@ -324,8 +324,8 @@ impl TaskAdapter for Python {
         encoding::encode(&PlanBody { first, ..PlanBody::of(plan) })
     }
 
-    fn default_memory_bytes(&self, spec: &[u8]) -> u64 {
-        parse_checked::<Spec>(spec).options.default_memory_bytes()
+    fn default_memory_bytes(&self, spec: &[u8], gpu_count: u32) -> u64 {
+        parse_checked::<Spec>(spec).options.default_memory_bytes(gpu_count)
     }
 
     fn needs(&self, plan: &[u8]) -> TaskNeeds {

@@ -123,6 +123,10 @@ impl Adapter for Fake {
         if self.version == TASKS.version { ExecutionModel::Tasks(self) } else { ExecutionModel::BuiltIn(self) }
     }
 
+    fn runs_on_gpus(&self, _: &[u8]) -> bool {
+        self.version == ADAPTERS.version
+    }
+
     fn policy(&self, spec: &[u8]) -> ExecutionPolicy {
         if self.version == TASKS.version {
             let spec: serde_json::Value = serde_json::from_slice(spec).unwrap();

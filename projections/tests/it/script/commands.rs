@@ -344,6 +344,8 @@ impl Runner {
             is_ephemeral: command.has("ephemeral"),
             features: if command.has("preempts") {
                 Some(["fake/1", "fake/5", "preempt"].into_iter().collect())
+            } else if command.has("uses_gpu") {
+                Some(["fake/1", "fake/5", "gpu.used"].into_iter().collect())
             } else {
                 None
             },

@@ -112,3 +112,27 @@ fn people_get_equal_shares_in_every_minute_while_agents_come_and_go() {
         assert!(shares.iter().all(|share| share.abs_diff(mean) < mean / 10), "after {person} has arrived: {shares:?}");
     }
 }
+
+#[test]
+fn gpus_do_most_spot_checks_and_cpus_barely_delay_them() {
+    const GPU: Speed = Speed::ShardMs(200);
+    const CPU: Speed = Speed::ShardMs(20_000);
+    for seed in 0..4 {
+        let mut cluster = Cluster::new(seed);
+        let gpus = [(); 2].map(|()| cluster.add_independent_agent(GPU, true));
+        let cpus = [(); 8].map(|()| cluster.add_independent_agent(CPU, false));
+        let job = cluster.submit_checked(1_500, 20);
+        cluster.run();
+
+        let checks_on = |agents: &[_]| agents.iter().filter_map(|agent| cluster.checks.get(agent)).sum::<u64>();
+        let [on_gpus, on_cpus] = [checks_on(&gpus), checks_on(&cpus)];
+        let took_ms = cluster.jobs[&job].took_ms();
+        let gpus_alone_ms = optimal_makespan_ms(&[GPU; 2], 1_500 + on_gpus + on_cpus);
+        println!("{took_ms} ms, against {gpus_alone_ms} ms; {on_gpus} checks on GPUs and {on_cpus} on CPUs");
+        assert!(on_gpus + on_cpus >= 1_500 * 7 / 100, "the rate of checks has dropped to {on_gpus} + {on_cpus}");
+        // The CPUs' few checks keep two agents that claim GPUs from confirming all of each other's results.
+        assert!(on_cpus > 0 && on_gpus >= 3 * on_cpus, "{on_gpus} checks on GPUs, {on_cpus} on CPUs");
+        // Results wait for the next tick, which costs these GPUs an eighth. The last check on a CPU takes up to 24 s.
+        assert!(took_ms <= gpus_alone_ms * 9 / 8 + 30_000, "{took_ms} ms, against {gpus_alone_ms} ms");
+    }
+}

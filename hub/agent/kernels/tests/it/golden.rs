@@ -23,8 +23,9 @@ fn encodings_on(
 ) -> [String; 5] {
     let adapter = Registry.newest(kind).and_then(|adapter| adapter.reducer()).expect("the kind is known");
     let spec = adapter.check_spec(&spec, shard_cells).expect("valid spec").spec;
-    let plan =
-        adapter.plan(&JobProgress::new(&spec), PlanHints { shard_cells, cpus: 1 }, blobs).expect("the inputs exist");
+    let plan = adapter
+        .plan(&JobProgress::new(&spec), PlanHints { shard_cells, cpus: 1, has_gpus: false }, blobs)
+        .expect("the inputs exist");
     let mut accumulator = adapter.new_accumulator(&spec, &plan.body);
     let mut first = None;
     for shard in 0..plan.shard_count as u32 {

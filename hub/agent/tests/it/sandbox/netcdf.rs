@@ -79,7 +79,7 @@ fn members_may_have_different_formats() {
 fn convert(blobs: &MemoryBlobs, bytes: &[u8], var: &str) -> Result<Vec<u8>, Stop> {
     let spec = ClimatePca.check_spec(&spec(blobs, &[bytes], Some(var)), None).expect("valid spec").spec;
     ClimatePca.check_inputs(&spec, blobs).expect("the hub does not parse NetCDF");
-    let hints = PlanHints { shard_cells: None, cpus: 1 };
+    let hints = PlanHints { shard_cells: None, cpus: 1, has_gpus: false };
     let plan = ClimatePca.plan(&JobProgress::new(&spec), hints, blobs).expect("the hub does not parse NetCDF");
     let resources = ClimatePca.shard_resources(&spec, &plan);
     assert!((1..=512 << 20).contains(&resources.memory_bytes), "a small file should fit a small agent: {resources:?}");

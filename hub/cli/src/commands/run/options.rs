@@ -25,7 +25,7 @@ const COMMON_FLAGS: [(&str, &str); 12] = [
     ("time-limit", "Per task, e.g. 2h or 02:00:00 [default: 1h]"),
     ("cpus", "CPUs per task [default: 1]"),
     ("gpu", "GPUs per task, e.g. 1 or a100:2"),
-    ("memory", "Memory per task [default: 1GiB]"),
+    ("memory", "Memory per task [default: 1GiB, or 4GiB per GPU]"),
     ("name", "A name to use in place of the job's ID"),
 ];
 

@@ -12,6 +12,7 @@ use super::objections;
 use super::ruled_out::{Tests, ruled_out};
 use crate::demand::Demand;
 use crate::rules::base::decider::Decider;
+use crate::rules::base::gpus::gpu_demand;
 use crate::rules::base::history::failed_by;
 use crate::rules::base::inquiry::{Placement, Preference};
 use crate::rules::base::leases::{Assignment, grant, usable_count};
@@ -50,6 +51,7 @@ pub(super) fn suits_job(d: &Decider<'_>, shard: (JobId, ShardIndex), demand: &De
 /// For a task, an agent that will not shut down within the task's time limit is preferred, and then one that stays for
 /// as long as the job's tasks typically take. If the shard's result would need confirmation and no agent has failed the
 /// shard, an idle anchor is preferred: the operator trusts such an agent, so its result needs no confirmation.
+/// Otherwise, an agent that would compute the shard on a GPU is preferred.
 pub(super) fn place(
     d: &Decider<'_>,
     (id, shard): (JobId, ShardIndex),
@@ -82,26 +84,35 @@ pub(super) fn place(
         world.scheduler.best_agent((id, job, shard), demand, is_acceptable, |_, _| ())
     };
 
+    let fleet = world.scheduler.fleet();
+    let idle_anchor = || {
+        let is_idle =
+            |id| fleet[id].room_for(demand) > 0 && fleet[id].is_idle_for(demand) && !fleet[id].has_been_slow();
+        world.agents.anchors().find(|id| is_idle(*id) && fleet.meets(*id, demand) && is_usable(*id))
+    };
+    let best_with_gpu = || {
+        let has_gpu = |agent| fleet.has_free_gpu(agent) && is_usable(agent);
+        world.scheduler.best_agent((id, job, shard), &gpu_demand(d, (id, shard), demand)?, has_gpu, |_, _| ())
+    };
+
     let best = world.scheduler.best_agent((id, job, shard), demand, is_usable, |_, _| ())?;
     // Only tasks have a time limit. The first arm applies if the best agent would leave before that limit.
-    let agent = match job.time_limit(shard).filter(|limit| !stays_for(best, *limit)) {
+    let (preferred, preference) = match job.time_limit(shard).filter(|limit| !stays_for(best, *limit)) {
         Some(limit) => {
-            best_that_stays_for(limit).or_else(|| best_that_stays_for(job.task_times().typical())).unwrap_or(best)
+            let staying = best_that_stays_for(limit).or_else(|| best_that_stays_for(job.task_times().typical()));
+            (staying, Preference::StaysLonger)
         }
         None if job.is_decisive(shard)
             && !job.is_critical()
-            && !world.agents[best].anchor
-            && failed_by(world, id, shard).is_empty() =>
+            && failed_by(world, id, shard).is_empty()
+            && let Some(anchor) = if world.agents[best].anchor { Some(best) } else { idle_anchor() } =>
         {
-            let fleet = world.scheduler.fleet();
-            let is_idle =
-                |id| fleet[id].room_for(demand) > 0 && fleet[id].is_idle_for(demand) && !fleet[id].has_been_slow();
-            world.agents.anchors().find(|id| is_idle(*id) && fleet.meets(*id, demand) && is_usable(*id)).unwrap_or(best)
+            (Some(anchor), Preference::Anchor)
         }
-        None => best,
+        None => (best_with_gpu(), Preference::Gpu),
     };
+    let agent = preferred.unwrap_or(best);
     d.note_placement(|| {
-        let preference = if job.has_tasks() { Preference::StaysLonger } else { Preference::Anchor };
         let preference = if agent == best { None } else { Some(preference) };
         let mut candidates = BTreeMap::new();
         world

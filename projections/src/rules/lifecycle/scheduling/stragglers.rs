@@ -3,9 +3,14 @@
 //! Such a shard is a *straggler*. It is given to a further agent as well, the attempts *race*, and the first result
 //! wins. A *grant* is the leases from one `shard.assigned` event that their agent still holds. It is identified by that
 //! agent, its *holder*, and by the index of that event, `assigned`. A shard's *demand* is what it requires of an agent.
+//!
+//! A shard that a CPU is computing does not have to be late if a GPU is free for it, because the GPU finishes it from
+//! the start in less time than the CPU needs for the rest.
 
 use super::assign::{assign, even_share, place, startable_count};
+use crate::cluster::Deadline;
 use crate::rules::base::decider::Decider;
+use crate::rules::base::gpus::gpu_demand;
 use crate::rules::base::leases::Assignment;
 use crate::rules::lifecycle::outages;
 use crate::world::World;
@@ -16,6 +21,15 @@ use forge_event::{AgentId, AttemptNumber, EventIndex, JobId, Role, Runs, ShardIn
 /// Limits the search for unusually slow shards (stragglers). One event batch considers this many of the oldest, plus a
 /// random sample of the same size.
 const STRAGGLERS_SEEN_MAX: usize = 512;
+
+/// Why shards get a speculative attempt.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Cause {
+    /// They have taken much longer than expected.
+    Overdue,
+    /// A CPU is computing them, and a GPU is free.
+    FreeGpu,
+}
 
 /// Unusually slow shards from one assignment that have the same attempt number and must avoid the same agents, so that
 /// they can be given to another agent together.
@@ -31,7 +45,7 @@ struct Stragglers {
 /// the agent `holder`.
 ///
 /// The shards are grouped so that those of one group can share an assignment.
-fn stragglers(world: &World, holder: AgentId, assigned: EventIndex) -> Vec<Stragglers> {
+fn stragglers(world: &World, holder: AgentId, assigned: EventIndex, cause: Cause) -> Vec<Stragglers> {
     let Some(grant) = world.scheduler.leases().granted(holder, assigned) else { return Vec::new() };
     let job = grant.job;
     let Some(work) = world.scheduler.work(job) else { return Vec::new() };
@@ -39,7 +53,7 @@ fn stragglers(world: &World, holder: AgentId, assigned: EventIndex) -> Vec<Strag
     if world.jobs[job].concurrency_left().is_some() {
         return Vec::new();
     }
-    let is_slow = world.scheduler.fleet()[holder].has_been_slow();
+    let is_slow = cause == Cause::FreeGpu || world.scheduler.fleet()[holder].has_been_slow();
     let mut groups: Vec<Stragglers> = Vec::new();
     for shard in grant.shards.iter() {
         // A checkpoint shows that a long shard is making progress. Unless its agent is slow, it just needs time.
@@ -69,22 +83,46 @@ pub fn assign_speculative(d: &mut Decider<'_>) {
     if !d.world.scheduler.fleet().any_ready() {
         return;
     }
-    // The current time on the lease clock, which stops during outages of the hub.
-    let now = d.world.cluster.deadline(d.world.at);
-    let mut unplaceable_demands = BTreeSet::new();
-    let grants =
-        d.sample(STRAGGLERS_SEEN_MAX, |count, random| d.world.scheduler.speculation().stragglers(now, count, random));
-    for (assigned, holder) in grants {
-        let grant = d.world.scheduler.leases().granted(holder, assigned);
+    if d.world.scheduler.fleet().any_ready_uses_gpus() {
+        assign_for(d, Cause::FreeGpu);
+    }
+    assign_for(d, Cause::Overdue);
+}
+
+/// Returns whether the leases that the event `assigned` gave to `holder` call for speculative attempts for this cause.
+fn applies(d: &Decider<'_>, cause: Cause, holder: AgentId, assigned: EventIndex) -> bool {
+    let Some(grant) = d.world.scheduler.leases().granted(holder, assigned) else { return false };
+    match cause {
         // A grant that is late because of an outage of the hub would be no faster on another agent.
-        if grant.is_some_and(|grant| outages::may_have_held_up(d, grant)) {
+        Cause::Overdue => !outages::may_have_held_up(d, grant),
+        Cause::FreeGpu => {
+            let shard = grant.shards.0[0].first;
+            !d.world.scheduler.fleet().has_free_gpu(holder)
+                && d.world.scheduler.work(grant.job).is_some()
+                && gpu_demand(d, (grant.job, shard), &d.world.jobs[grant.job].demand(shard)).is_some()
+        }
+    }
+}
+
+fn assign_for(d: &mut Decider<'_>, cause: Cause) {
+    // Only grants that become overdue by this time on the lease clock, which stops during outages, are considered.
+    let due_by = match cause {
+        Cause::Overdue => d.world.cluster.deadline(d.world.at),
+        Cause::FreeGpu => Deadline(u64::MAX),
+    };
+    let mut unplaceable_demands = BTreeSet::new();
+    let grants = d
+        .sample(STRAGGLERS_SEEN_MAX, |count, random| d.world.scheduler.speculation().stragglers(due_by, count, random));
+    for (assigned, holder) in grants {
+        if !applies(d, cause, holder, assigned) {
             continue;
         }
-        for Stragglers { job, shards, excluded, last_attempt } in stragglers(&d.world, holder, assigned) {
+        for Stragglers { job, shards, excluded, last_attempt } in stragglers(&d.world, holder, assigned, cause) {
             // If the code below panics, this job is suspected of having caused the panic.
             d.working_on(job);
             // The shards come from one grant and none needs a special lease, so the first one's demand stands for all.
             let demand = d.world.jobs[job].demand(shards[0]).into_owned();
+            let demand = if cause == Cause::FreeGpu { demand.on_gpus() } else { demand };
             let Some(attempt) = last_attempt.checked_add(1) else { continue };
             if unplaceable_demands.contains(&demand) {
                 continue;
@@ -98,9 +136,11 @@ pub fn assign_speculative(d: &mut Decider<'_>) {
                 // Suspect (quarantined or removed) agents get no speculative attempts. A dishonest one can answer
                 // instantly, and would win back every shard that has just been taken away from it.
                 let is_eligible = |id| {
-                    !excluded.contains(&id)
-                        && !world.scheduler.fleet()[id].has_been_slow()
-                        && !world.verification.trust()[id].is_suspect()
+                    let is_faster = match cause {
+                        Cause::Overdue => !world.scheduler.fleet()[id].has_been_slow(),
+                        Cause::FreeGpu => world.scheduler.fleet().has_free_gpu(id),
+                    };
+                    is_faster && !excluded.contains(&id) && !world.verification.trust()[id].is_suspect()
                 };
                 let Some((agent, room)) = place(d, (job, rest[0]), &demand, is_eligible) else {
                     // If no agent at all can take this demand, skip the search for later stragglers that have it too.

@@ -17,7 +17,11 @@ fn a_wrong_row_is_flagged_by_its_bit() {
     let job = Job::new(TRACKS, EXPOSURE, base_spec());
     let adapter = Registry.newest("cat_model").expect("a built-in kind");
     let spec = adapter.check_spec(&job.spec, None).expect("valid spec").spec;
-    let plan = adapter.plan(&JobProgress::new(&spec), PlanHints { shard_cells: Some(5), cpus: 1 }, &job.blobs);
+    let plan = adapter.plan(
+        &JobProgress::new(&spec),
+        PlanHints { shard_cells: Some(5), cpus: 1, has_gpus: false },
+        &job.blobs,
+    );
     let plan = plan.expect("a plan").body;
     let known = adapter.metadata(&spec, &[&plan]);
     let cells = known["tracks"].as_u64().map(|tracks| tracks * 4);
@@ -67,7 +71,11 @@ fn corrupt_payload_never_panics() {
     let job = Job::new(TRACKS, EXPOSURE, spec);
     let adapter = Registry.newest("cat_model").expect("a built-in kind");
     let spec = adapter.check_spec(&job.spec, None).expect("valid spec").spec;
-    let plan = adapter.plan(&JobProgress::new(&spec), PlanHints { shard_cells: Some(1), cpus: 1 }, &job.blobs);
+    let plan = adapter.plan(
+        &JobProgress::new(&spec),
+        PlanHints { shard_cells: Some(1), cpus: 1, has_gpus: false },
+        &job.blobs,
+    );
     let payload = adapter.payload(&spec, &plan.expect("a plan").body, 1);
     let events = job.blobs.keep([1.5f64, 2.0, 0.25, 2.5, 2.5, 0.5].map(f64::to_le_bytes).as_flattened());
     let years = encode(&Payload::Years { events, event_count: 2, seed: 1, stream: 2, first: 3, count: 4 });

@@ -28,7 +28,7 @@ pub fn stages(blobs: &MemoryBlobs, spec: &[u8], cells: u64) -> Vec<(Plan, Vec<Ve
                 accumulator: accumulator.as_ref(),
             })
             .collect();
-        let hints = PlanHints { shard_cells: Some(cells), cpus: 1 };
+        let hints = PlanHints { shard_cells: Some(cells), cpus: 1, has_gpus: false };
         let plan = ClimatePca.plan(&JobProgress { spec, stages: &views }, hints, blobs).expect("valid job");
         drop(views);
         let mut accumulator = ClimatePca.new_accumulator(spec, &plan.body);
@@ -119,7 +119,7 @@ fn prices_cover_decompression_and_clients_cannot_make_shards_mostly_read() {
     let blobs = MemoryBlobs::default();
     let samples = 20;
     let points = 4000;
-    let hints = PlanHints { shard_cells: Some(1), cpus: 1 };
+    let hints = PlanHints { shard_cells: Some(1), cpus: 1, has_gpus: false };
     let spec = spec_of(&blobs, &[npy(&[samples, points], &vec![0.0; (samples * points) as usize])], json!({}));
     let spec = &ClimatePca.check_spec(&spec, None).expect("valid spec").spec;
     let first = ClimatePca.plan(&JobProgress::new(spec), hints, &blobs).expect("a plan");
