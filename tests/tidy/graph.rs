@@ -149,7 +149,9 @@ fn every_crate_uses_the_workspace_lints_and_licence() {
             ("license.workspace=true", "`license.workspace = true` is missing"),
             ("publish.workspace=true", "`publish.workspace = true` is missing"),
         ] {
-            if !squeezed.contains(wanted) {
+            // The workspace's lints forbid `unsafe`, which this one crate needs to call a driver.
+            let has_own_lints = dir == "hub/agent/opencl" && wanted.starts_with("[lints]");
+            if !squeezed.contains(wanted) && !has_own_lints {
                 violations.push(Violation::of(&path, what));
             }
         }

@@ -1,9 +1,10 @@
-//! Elementary functions that vectorize and give the same bits on every CPU.
+//! Elementary functions that vectorize and give the same bits on every CPU and GPU.
 //!
 //! They use only + − × ÷, square root, comparisons and integer operations, in a fixed order and without fused
 //! multiply-add. They have no branches or table lookups, so the compiler vectorizes a loop that calls them inside
 //! [`Simd::run`]. Only the sign and payload of a NaN depend on the CPU, so never serialize one.
 
+use crate::real::{Real, Word};
 use core::f64::consts::{FRAC_1_SQRT_2, LOG2_E};
 
 /// The instruction set that a loop runs on. It affects speed, never results.
@@ -109,27 +110,25 @@ const COS: [f64; 7] = [
 
 /// Evaluates a polynomial of degree 6 by Estrin's scheme, whose dependency chain is half as long as Horner's.
 #[inline(always)]
-fn polynomial(c: &[f64; 7], x: f64) -> f64 {
+fn polynomial<R: Real>(c: &[f64; 7], x: R) -> R {
     let square = x * x;
-    let high = (c[3] + c[4] * x) + (c[5] + c[6] * x) * square;
-    c[0] + x * ((c[1] + c[2] * x) + high * square)
+    let high = (x * c[4] + c[3]) + (x * c[6] + c[5]) * square;
+    x * ((x * c[2] + c[1]) + high * square) + c[0]
 }
 
 /// Returns the correctly rounded square root.
 #[inline(always)]
 pub fn sqrt(x: f64) -> f64 {
-    // `core` has no stable square root, and `libm`'s is inline assembly, which does not vectorize. This is the standard
-    // library's method, which is visible because `pulp` links it to detect the CPU.
-    x.sqrt()
+    Real::sqrt(x)
 }
 
 /// Returns eˣ, within 1 ulp of the correctly rounded value. Underflows gradually to 0 and overflows to infinity.
 #[inline(always)]
-pub fn exp(x: f64) -> f64 {
+pub fn exp<R: Real>(x: R) -> R {
     // Multiplications that underflow are slow, so a result of 0 is selected instead of computed.
-    let vanishes = x < -745.2;
-    let x = if vanishes { 0.0 } else { x };
-    let x = if x > 710.0 { 710.0 } else { x };
+    let vanishes = x.less(-745.2);
+    let x = R::select(vanishes, 0.0, x);
+    let x = R::select(x.greater(710.0), 710.0, x);
 
     // Write x as k·ln 2 + r. Adding `ROUND` rounds to the integer k, and leaves it in the low bits.
     let rounded = x * LOG2_E + ROUND;
@@ -137,47 +136,48 @@ pub fn exp(x: f64) -> f64 {
     let r = (x - k * LN_2_HIGH) - k * LN_2_LOW;
     let [c0, c1, c2, high @ ..] = EXP;
     let square = r * r;
-    let series = (c0 + c1 * r) + square * (c2 + r * polynomial(&high, r));
-    let mantissa = 1.0 + (r + square * series);
+    let series = (r * c1 + c0) + square * (r * polynomial(&high, r) + c2);
+    let mantissa = (r + square * series) + 1.0;
     // The result is `mantissa`·2ᵏ, but 2ᵏ alone may not fit in an f64, so multiply by two powers of about 2^(k/2). The
     // low bits of `biased` are k plus twice the exponent bias of 1023, once for each power.
     let biased = rounded.to_bits().wrapping_add(2046);
     let half = biased >> 1;
-    let result = mantissa * f64::from_bits(half << 52) * f64::from_bits(biased.wrapping_sub(half) << 52);
-    if vanishes { 0.0 } else { result }
+    let result = mantissa * R::from_bits(half << 52) * R::from_bits(biased.wrapping_sub(half) << 52);
+    R::select(vanishes, 0.0, result)
 }
 
 /// Returns the natural logarithm, within 1 ulp of the correctly rounded value: −∞ for 0, and NaN below 0.
 #[inline(always)]
-pub fn ln(x: f64) -> f64 {
+pub fn ln<R: Real>(x: R) -> R {
     // A subnormal number is multiplied by 2⁵⁴ to make it normal, and `ln_scaled` corrects for that.
-    let subnormal = x < f64::MIN_POSITIVE;
-    let result = ln_scaled(x * if subnormal { (1u64 << 54) as f64 } else { 1.0 }, if subnormal { 54.0 } else { 0.0 });
+    let subnormal = x.less(f64::MIN_POSITIVE);
+    let result = ln_scaled(x * R::select(subnormal, (1u64 << 54) as f64, 1.0), R::select(subnormal, 54.0, 0.0));
 
     // +∞ and NaN are their own logarithms.
-    let result = if x < f64::INFINITY { result } else { x };
-    let result = if x == 0.0 { f64::NEG_INFINITY } else { result };
-    if x < 0.0 { f64::NAN } else { result }
+    let result = R::select(x.less(f64::INFINITY), result, x);
+    let result = R::select(x.equals(0.0), f64::NEG_INFINITY, result);
+    R::select(x.less(0.0), f64::NAN, result)
 }
 
 /// A faster [`ln`] with the same bits, for `x` known to be positive, finite and not subnormal.
 #[inline(always)]
-pub fn ln_positive(x: f64) -> f64 {
-    ln_scaled(x, 0.0)
+pub fn ln_positive<R: Real>(x: R) -> R {
+    ln_scaled(x, R::from(0.0))
 }
 
 /// Returns ln(x/2^`scale`), by writing x as 2ᵏ·(1 + f) with 1 + f in [√½, √2) and ln(1 + f) as 2·atanh(f/(2 + f)).
 #[inline(always)]
-fn ln_scaled(x: f64, scale: f64) -> f64 {
+fn ln_scaled<R: Real>(x: R, scale: R) -> R {
     const LOWEST: u64 = FRAC_1_SQRT_2.to_bits();
+    const FRACTION: u64 = (1 << 52) - 1;
 
     // Offset the bits so that the exponent steps up at √2 instead of 2. It then gives k, and the mantissa gives f.
     let shifted = x.to_bits().wrapping_add(1f64.to_bits() - LOWEST);
-    let k = f64::from_bits(ROUND.to_bits() | (shifted >> 52)) - (ROUND + 1023.0 + scale);
-    let f = f64::from_bits((shifted & ((1 << 52) - 1)).wrapping_add(LOWEST)) - 1.0;
-    let s = f / (2.0 + f);
+    let k = R::from_bits((shifted >> 52) | ROUND.to_bits()) - (scale + (ROUND + 1023.0));
+    let f = R::from_bits((shifted & FRACTION).wrapping_add(LOWEST)) - 1.0;
+    let s = f / (f + 2.0);
     let square = s * s;
-    let half_f_squared = 0.5 * f * f;
+    let half_f_squared = f * 0.5 * f;
     let correction = s * (half_f_squared + square * polynomial(&LN, square)) + k * LN_2_LOW;
     k * LN_2_HIGH + (f - (half_f_squared - correction))
 }
@@ -186,18 +186,20 @@ fn ln_scaled(x: f64, scale: f64) -> f64 {
 ///
 /// Divide degrees by 360 to get turns. Infinities and NaN give NaN.
 #[inline(always)]
-pub fn sin_cos_turns(turns: f64) -> (f64, f64) {
+pub fn sin_cos_turns<R: Real>(turns: R) -> (R, R) {
     // Adding `ROUND` rounds to a whole number of quarter turns. `q` is the remainder, also in quarter turns.
-    let rounded = 4.0 * turns + ROUND;
-    let q = 4.0 * turns - (rounded - ROUND);
+    let rounded = turns * 4.0 + ROUND;
+    let q = turns * 4.0 - (rounded - ROUND);
     let square = q * q;
     let sin = q * polynomial(&SIN, square);
-    let cos = 1.0 + square * polynomial(&COS, square);
+    let cos = square * polynomial(&COS, square) + 1.0;
     // The low bits count quarter turns. Bit 0 rotates the result by a quarter, and bit 1 negates it.
     let quadrant = rounded.to_bits();
-    let (sin, cos) = if quadrant & 1 == 0 { (sin, cos) } else { (cos, -sin) };
+    let is_rotated = R::has_any(quadrant, 1);
+    let rotated_sin = R::select(is_rotated, cos, sin);
+    let rotated_cos = R::select(is_rotated, -sin, cos);
     let sign = (quadrant & 2) << 62;
-    (f64::from_bits(sin.to_bits() ^ sign), f64::from_bits(cos.to_bits() ^ sign))
+    (R::from_bits(rotated_sin.to_bits() ^ sign), R::from_bits(rotated_cos.to_bits() ^ sign))
 }
 
 #[cfg(test)]

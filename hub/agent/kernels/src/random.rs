@@ -4,9 +4,10 @@
 //! The key is the seed. The counter's high half is the stream, and its low half a position that the caller assigns.
 //! Source: Salmon et al., "Parallel random numbers: as easy as 1, 2, 3", SC11, §3.3 and the Random123 known-answer tests.
 
-use crate::math::{Simd, ln_positive, sin_cos_turns, sqrt, vectorized};
+use crate::math::{Simd, ln_positive, sin_cos_turns, vectorized};
+use crate::real::{Real, Word};
 
-const MULTIPLIERS: [u64; 2] = [0xD251_1F53, 0xCD9E_8D57];
+const MULTIPLIERS: [u32; 2] = [0xD251_1F53, 0xCD9E_8D57];
 const WEYL: [u32; 2] = [0x9E37_79B9, 0xBB67_AE85];
 const ROUNDS: usize = 10;
 const LOW: u64 = 0xffff_ffff;
@@ -30,13 +31,13 @@ impl Generator {
 
     /// Returns the 128 bits at `position`, low word first.
     #[inline(always)]
-    fn block(&self, position: u64) -> [u64; 2] {
+    pub(crate) fn block<W: Word>(&self, position: W) -> [W; 2] {
         // Each 32-bit value is the low half of a 64-bit lane, whose high half is ignored.
-        let mut c = [position, position >> 32, self.stream, self.stream >> 32];
+        let mut c = [position, position >> 32, W::parameter(self.stream), W::parameter(self.stream >> 32)];
         for [k0, k1] in &self.round_keys {
-            let p0 = MULTIPLIERS[0].wrapping_mul(c[0] & LOW);
-            let p1 = MULTIPLIERS[1].wrapping_mul(c[2] & LOW);
-            c = [(p1 >> 32) ^ c[1] ^ k0, p1, (p0 >> 32) ^ c[3] ^ k1, p0];
+            let p0 = c[0].low_half_times(MULTIPLIERS[0]);
+            let p1 = c[2].low_half_times(MULTIPLIERS[1]);
+            c = [(p1 >> 32) ^ c[1] ^ W::parameter(*k0), p1, (p0 >> 32) ^ c[3] ^ W::parameter(*k1), p0];
         }
         [c[0] & LOW | c[1] << 32, c[2] & LOW | c[3] << 32]
     }
@@ -64,16 +65,16 @@ impl Generator {
 /// Converts 64 random bits to a uniform variate u in (0, 1), the midpoint of one of 2⁵² equal subintervals. `1 − u` is
 /// then also such a midpoint, which antithetic sampling relies on.
 #[inline(always)]
-pub fn uniform(word: u64) -> f64 {
-    f64::from_bits(1f64.to_bits() | word >> 12) - (1.0 - f64::EPSILON / 2.0)
+pub fn uniform<R: Real>(word: R::Bits) -> R {
+    R::from_bits(word >> 12 | 1f64.to_bits()) - (1.0 - f64::EPSILON / 2.0)
 }
 
 /// Turns two uniform variates into the independent standard normals `sqrt(−2 ln u)·cos 2πv` and `sqrt(−2 ln u)·sin 2πv`.
 ///
 /// This is the Box–Muller transform. Unlike an inverse CDF or a ziggurat, it has no branches.
 #[inline(always)]
-pub fn normals([u, v]: [f64; 2]) -> [f64; 2] {
-    let radius = sqrt(-2.0 * ln_positive(u));
+pub fn normals<R: Real>([u, v]: [R; 2]) -> [R; 2] {
+    let radius = (ln_positive(u) * -2.0).sqrt();
     let (sin, cos) = sin_cos_turns(v);
     [radius * cos, radius * sin]
 }
@@ -84,8 +85,8 @@ mod tests {
 
     #[test]
     fn uniform_is_symmetric_and_never_zero_or_one() {
-        assert_eq!([uniform(0), uniform(u64::MAX)], [f64::EPSILON / 2.0, 1.0 - f64::EPSILON / 2.0]);
-        assert_eq!(1.0 - uniform(0x1234_5678_9abc_def0), uniform(!0x1234_5678_9abc_def0));
+        assert_eq!([0, u64::MAX].map(uniform::<f64>), [f64::EPSILON / 2.0, 1.0 - f64::EPSILON / 2.0]);
+        assert_eq!(1.0 - uniform::<f64>(0x1234_5678_9abc_def0), uniform::<f64>(!0x1234_5678_9abc_def0));
     }
 
     #[test]

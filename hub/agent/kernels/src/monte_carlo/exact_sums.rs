@@ -25,6 +25,39 @@ struct Slot {
 /// most 2⁵⁴, so the sum over a batch fits in an `i64`.
 const LIMB_BITS: u32 = 28;
 
+/// The most values whose limbs and products of limbs can be summed in an `i64`.
+pub const FIXED_POINT_VALUES_MAX: usize = 1 << (62 - 2 * (LIMB_BITS - 1));
+
+/// The unit of a fixed-point number with three limbs, as a power of two of the smallest f64.
+#[derive(Clone, Copy, Debug)]
+pub struct Scale {
+    bit: u32,
+}
+
+impl Scale {
+    /// Returns the finest scale at which a magnitude with these bits fits in three signed 28-bit limbs, which hold 83
+    /// bits of magnitude. Returns `None` if it is huge or not finite.
+    #[inline(always)]
+    pub fn fitting(largest: u64) -> Option<Scale> {
+        // In units of the smallest f64, the magnitude is below 2^(e + 52), where e is its biased exponent.
+        let bit = ((largest >> 52) as u32).saturating_sub(3 * LIMB_BITS - 1 - 52);
+        if bit + 2 * LIMB_BITS + 1 > 2046 { None } else { Some(Scale { bit }) }
+    }
+
+    /// Returns the smallest magnitude that is too large for this scale.
+    pub fn limit(self) -> f64 {
+        f64::from_bits(u64::from(self.bit + 3 * LIMB_BITS - 52) << 52)
+    }
+
+    /// Returns 1.5·2⁵² times the unit of each limb, from the highest to the lowest. Adding such a number rounds to a
+    /// multiple of that unit, and leaves the limb in the low bits.
+    #[inline(always)]
+    pub fn rounders(self) -> [f64; 3] {
+        let rounder = |limb: u32| f64::from_bits(u64::from(self.bit + limb * LIMB_BITS + 1) << 52 | 1 << 51);
+        [rounder(2), rounder(1), rounder(0)]
+    }
+}
+
 /// The sum and the sum of squares of a batch in fixed point, where 1 stands for 2^`bit` units of a [`Sum`].
 struct FixedPoint {
     bit: u32,
@@ -38,24 +71,14 @@ impl FixedPoint {
     /// largest value.
     #[inline(always)]
     fn of(values: &[f64]) -> Option<FixedPoint> {
-        const { assert!(LANES <= 1 << (62 - 2 * (LIMB_BITS - 1)), "sums of products must not overflow") };
+        const { assert!(LANES <= FIXED_POINT_VALUES_MAX, "sums of products must not overflow") };
         let largest = values.iter().fold(0, |largest, value| largest.max(value.abs().to_bits() as i64));
-        // Choose the fixed-point scale so that the largest value just fits in three signed 28-bit limbs, which hold 83
-        // bits of magnitude. In units of the smallest f64, that value is below 2^(e + 52), where e is its biased
-        // exponent.
-        let bit = ((largest >> 52) as u32).saturating_sub(3 * LIMB_BITS - 1 - 52);
-        if bit + 2 * LIMB_BITS + 1 > 2046 {
-            return None;
-        }
-        // Adding 1.5·2⁵² times a limb's unit rounds to a multiple of that unit, and leaves the limb in the low bits.
-        let rounder = |limb: u32| f64::from_bits(u64::from(bit + limb * LIMB_BITS + 1) << 52 | 1 << 51);
+        let scale = Scale::fitting(largest as u64)?;
         let split = |value: f64, rounder: f64| {
             let rounded = value + rounder;
             (i64::from(rounded.to_bits() as i32), value - (rounded - rounder))
         };
-        let high = rounder(2);
-        let middle = rounder(1);
-        let low = rounder(0);
+        let [high, middle, low] = scale.rounders();
         let mut sums = [0i64; 9];
         let mut lost = 0;
         for value in values {
@@ -77,12 +100,12 @@ impl FixedPoint {
         let [a, b, c, aa, ab, ac, bb, bc, cc] = sums.map(i128::from);
         let join = |high: i128, middle: i128, low: i128| (high << (2 * LIMB_BITS)) + (middle << LIMB_BITS) + low;
         let squares = [join(0, 2 * bc, cc), join(aa, 2 * ab, 2 * ac + bb)];
-        if lost == 0 { Some(FixedPoint { bit, sum: join(a, b, c), squares }) } else { None }
+        if lost == 0 { Some(FixedPoint { bit: scale.bit, sum: join(a, b, c), squares }) } else { None }
     }
 }
 
 /// The exact sum and sum of squares of the finite values, and counts of the non-finite ones.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct ExactSums {
     slots: Box<[Slot]>,
     pending: u32,
@@ -114,12 +137,34 @@ impl ExactSums {
         let Some(FixedPoint { bit, sum, squares }) = vectorized!(simd, FixedPoint::of(values)) else {
             return self.add_by_exponent(values);
         };
-        self.sum.add_scaled(sum < 0, sum.unsigned_abs(), bit);
+        self.add_to_sum(sum, bit);
 
         // The sum of squares comes in a low and a high part, two limbs apart.
         for (part, shift) in squares.into_iter().zip([0, 2 * LIMB_BITS]) {
-            self.squares.add_scaled(part < 0, part.unsigned_abs(), 2 * bit + shift);
+            self.add_to_squares(part, 2 * bit + shift);
         }
+    }
+
+    /// Adds values that a GPU has split into the limbs a, b and c, from the highest to the lowest. `sums` has the sums
+    /// of a, b, c, aa, ab, ac, bb, bc and cc.
+    pub fn add_limb_sums(&mut self, Scale { bit }: Scale, sums: [i128; 9]) {
+        let [a, b, c, aa, ab, ac, bb, bc, cc] = sums;
+        for (limb, part) in (0..).zip([c, b, a]) {
+            self.add_to_sum(part, bit + limb * LIMB_BITS);
+        }
+        for (limb, part) in (0..).zip([cc, 2 * bc, 2 * ac + bb, 2 * ab, aa]) {
+            self.add_to_squares(part, 2 * bit + limb * LIMB_BITS);
+        }
+    }
+
+    /// Adds `amount`·2^`bit` units of a [`Sum`] to the sum.
+    pub fn add_to_sum(&mut self, amount: i128, bit: u32) {
+        self.sum.add_scaled(amount < 0, amount.unsigned_abs(), bit);
+    }
+
+    /// Adds `amount`·2^`bit` units of a [`SquareSum`] to the sum of squares.
+    pub fn add_to_squares(&mut self, amount: i128, bit: u32) {
+        self.squares.add_scaled(amount < 0, amount.unsigned_abs(), bit);
     }
 
     /// Adds each finite value to the sums for its exponent, and counts the others.

@@ -44,6 +44,12 @@ impl FineSketchBuilder {
         }
     }
 
+    /// Returns the sketch of all values so far, or `None` if they are too far apart.
+    pub fn current(&mut self) -> Option<&mut FineSketch> {
+        self.merge_pending();
+        self.fine_sketch.as_mut()
+    }
+
     /// Returns the sketch, or `None` if the values are too far apart or all in one bucket.
     pub fn finish(mut self) -> Option<FineSketch> {
         self.merge_pending();

@@ -4,6 +4,7 @@
 //! correctly rounded function instead.
 
 use crate::math::{exp, ln, sin_cos_turns};
+use crate::real::{Real, SIGN};
 use core::f64::consts::FRAC_1_PI;
 
 /// Adding 1.5·2⁵² rounds a small number to an integer, and leaves that integer in the low bits of the sum.
@@ -13,48 +14,63 @@ const HALF_PI: [f64; 3] = [1.570_796_326_734_125_6, 6.077_100_506_303_966e-11, 2
 
 /// Returns sin(x + π·`shift`) for |x| < 10⁶, by Cody–Waite reduction. `shift` is 0 or ½. Returns NaN for any other x.
 #[inline(always)]
-fn shifted_sine(x: f64, shift: f64) -> f64 {
+fn shifted_sine<R: Real>(x: R, shift: f64) -> R {
     let rounded = (x * FRAC_1_PI + shift) + ROUND;
-    let k = 2.0 * ((rounded - ROUND) - shift);
+    let k = ((rounded - ROUND) - shift) * 2.0;
     let reduced = ((x - k * HALF_PI[0]) - k * HALF_PI[1]) - k * HALF_PI[2];
     let (sine, _) = sin_cos_turns(reduced * (0.5 * FRAC_1_PI));
     // The lowest bit of `rounded` is set for an odd number of half turns, which flips the sign.
-    if x.abs() < 1e6 { f64::from_bits(sine.to_bits() ^ (rounded.to_bits() << 63)) } else { f64::NAN }
+    R::select(x.abs().less(1e6), R::from_bits(sine.to_bits() ^ (rounded.to_bits() << 63)), f64::NAN)
 }
 
 /// Returns the sine of `x` radians, or NaN unless |x| < 10⁶.
 #[inline(always)]
-pub fn sin(x: f64) -> f64 {
+pub fn sin<R: Real>(x: R) -> R {
     shifted_sine(x, 0.0)
 }
 
 /// Returns the cosine of `x` radians, or NaN unless |x| < 10⁶.
 #[inline(always)]
-pub fn cos(x: f64) -> f64 {
+pub fn cos<R: Real>(x: R) -> R {
     shifted_sine(x, 0.5)
 }
 
 /// Returns the hyperbolic tangent of `x`.
 #[inline(always)]
-pub fn tanh(x: f64) -> f64 {
+pub fn tanh<R: Real>(x: R) -> R {
     let magnitude = x.abs();
     let square = x * x;
-    let e = exp(-2.0 * magnitude);
+    let e = exp(magnitude * -2.0);
     // Near zero, 1 − e cancels, and a convergent of Lambert's continued fraction is used instead.
-    let numerator = magnitude * (135_135.0 + square * (17_325.0 + square * (378.0 + square)));
-    let denominator = 135_135.0 + square * (62_370.0 + square * (3150.0 + square * 28.0));
-    let (numerator, denominator) = if magnitude < 0.4 { (numerator, denominator) } else { (1.0 - e, 1.0 + e) };
-    (numerator / denominator).copysign(x)
+    let numerator = magnitude * (square * (square * (square + 378.0) + 17_325.0) + 135_135.0);
+    let denominator = square * (square * (square * 28.0 + 3150.0) + 62_370.0) + 135_135.0;
+    let is_small = magnitude.less(0.4);
+    let quotient = R::select(is_small, numerator, R::from(1.0) - e) / R::select(is_small, denominator, e + 1.0);
+    R::from_bits(quotient.abs().to_bits() | (x.to_bits() & SIGN))
 }
 
 /// Approximates xʸ if |y·ln x| < 32 and y is not an integer. Otherwise it returns NaN, and the caller uses the
 /// correctly rounded function. Integer exponents are excluded because powers such as 2⁹ should be exact.
 #[inline(always)]
-pub fn pow(x: f64, y: f64) -> f64 {
+pub fn pow<R: Real>(x: R, y: R) -> R {
     let exponent = y * ln(x);
-    let power = exp(exponent);
-    let is_fractional = (y + ROUND) - ROUND != y;
-    if (exponent.abs() < 32.0) & is_fractional { power } else { f64::NAN }
+    R::select(exponent.abs().less(32.0) & is_fractional(y), exp(exponent), f64::NAN)
+}
+
+/// Tests whether `y` is not an integer. The answer is reliable only for |y| < 2⁵¹.
+#[inline(always)]
+fn is_fractional<R: Real>(y: R) -> R::Mask {
+    !((y + ROUND) - ROUND).equals(y)
+}
+
+/// Returns the correctly rounded xʸ for the arguments that [`pow`] declines although they are common, and whether the
+/// arguments are among those. They have a fractional y, and an x that is negative, NaN, or zero with y above 0.
+///
+/// `max(z0, 0)^1.5` has such arguments in half of its samples, which a GPU would otherwise hand back to the CPU.
+pub(super) fn trivial_pow<R: Real>(x: R, y: R) -> (R, R::Mask) {
+    let is_zero = x.equals(0.0) & y.greater(0.0);
+    let is_undefined = x.is_nan() | (x.less(0.0) & x.greater(f64::NEG_INFINITY));
+    (R::select(is_zero, 0.0, f64::NAN), (is_zero | is_undefined) & is_fractional(y) & y.abs().less(1e15))
 }
 
 #[cfg(test)]
@@ -78,8 +94,22 @@ mod tests {
     }
 
     #[test]
+    fn trivial_powers_are_the_correctly_rounded_ones() {
+        let magnitudes = [0.0, 5e-324, 0.5, 1.0, 1.5, 3.0, 4_503_599_627_370_497.0, 1e300, f64::INFINITY, f64::NAN];
+        let arguments = || magnitudes.into_iter().flat_map(|magnitude| [magnitude, -magnitude]);
+        for (x, y) in arguments().flat_map(|x| arguments().map(move |y| (x, y))) {
+            let (power, is_trivial) = trivial_pow(x, y);
+            let exact = core_math::pow(x, y);
+            let is_same = power.to_bits() == exact.to_bits() || power.is_nan() && exact.is_nan();
+            assert!(is_same || !is_trivial, "{x:e}^{y:e} is {exact:e}, not {power:e}");
+        }
+        assert_eq!(trivial_pow(0.0, 1.5), (0.0, true));
+    }
+
+    #[test]
     fn other_arguments_are_left_to_the_caller() {
-        let declined = [sin(1e22), cos(f64::INFINITY), pow(2.0, 9.0), pow(-8.0, 0.5), pow(0.0, 0.5), pow(1e300, 0.9)];
+        let declined: [f64; 6] =
+            [sin(1e22), cos(f64::INFINITY), pow(2.0, 9.0), pow(-8.0, 0.5), pow(0.0, 0.5), pow(1e300, 0.9)];
         assert!(declined.iter().all(|value| value.is_nan()), "{declined:?}");
     }
 }

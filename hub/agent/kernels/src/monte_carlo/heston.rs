@@ -8,10 +8,10 @@
 //! Source: L. Andersen, "Simple and efficient simulation of the Heston stochastic volatility model", Journal of
 //! Computational Finance 11 (2008) 1-42, with γ₁ = γ₂ = ½.
 
-use super::draws::Draws;
-use super::evaluator::{Engine, LANES};
 use super::paths::Payoff;
-use crate::math::{exp, ln, sqrt, vectorized};
+use super::walk::{Draw, Walk};
+use crate::math::{exp, ln};
+use crate::real::Real;
 use forge_adapters::monte_carlo::model::Heston;
 
 /// The value of ψ at which the scheme switches from the quadratic to the exponential branch.
@@ -51,86 +51,86 @@ impl Step {
         }
     }
 
-    /// Advances one path by a time step from the variance `v`, given two normal variates and a uniform one. Returns the
-    /// next variance and the step's log return. For speed, the scheme's quadratic and exponential cases share their
-    /// divisions and one logarithm.
+    /// Advances one path by a time step from the variance `v`, given two normal variates. Returns the next variance and
+    /// the step's log return. For speed, the scheme's quadratic and exponential cases share their divisions and one
+    /// logarithm. Only the exponential case needs the `uniform` variate, and without one that case is left out.
     #[inline(always)]
-    fn advance<const EXPONENTIAL: bool>(&self, v: f64, [z_variance, z_price, u]: [f64; 3]) -> (f64, f64) {
-        let m = self.mean[0] + self.mean[1] * v;
-        let s2 = self.variance[0] + self.variance[1] * v;
-        let is_quadratic = !EXPONENTIAL || s2 <= PSI_CRITICAL * m * m;
-        let select = |quadratic: f64, exponential: f64| if is_quadratic { quadratic } else { exponential };
+    fn advance<R: Real>(&self, v: R, [z_variance, z_price]: [R; 2], uniform: Option<R>) -> (R, R) {
+        let m = R::parameter(self.mean[0]) + R::parameter(self.mean[1]) * v;
+        let s2 = R::parameter(self.variance[0]) + R::parameter(self.variance[1]) * v;
+        let is_quadratic = s2.at_most(m * PSI_CRITICAL * m);
+        let select = |quadratic: R, exponential: R| {
+            if uniform.is_some() { R::select(is_quadratic, quadratic, exponential) } else { quadratic }
+        };
         // In Andersen's notation, `centre` is ab² or m, and `scale` is a or 1/β.
-        let centre = select(sqrt((m * m - 0.5 * s2).abs()), m);
-        let scale = select(0.5 * s2, s2 + m * m) / (m + centre + f64::MIN_POSITIVE);
-        let root = sqrt(centre) + sqrt(scale) * z_variance;
+        let centre = select((m * m - s2 * 0.5).abs().sqrt(), m);
+        let scale = select(s2 * 0.5, s2 + m * m) / (m + centre + f64::MIN_POSITIVE);
+        let root = centre.sqrt() + scale.sqrt() * z_variance;
         let mut next = root * root;
-        if EXPONENTIAL {
+        if let Some(u) = uniform {
             let excess = ln(m / (scale * u));
-            next = select(next, if excess > 0.0 { scale * excess } else { 0.0 });
+            next = select(next, R::select(excess.greater(0.0), scale * excess, 0.0));
         }
         // Compute the martingale correction, which keeps the expected price exact despite the discrete steps. It needs
         // ln E[exp(a·next)], which is finite because spec validation requires ρξΔt ≤ 1.
-        let a = self.k2 + 0.5 * self.k3;
-        let rest = 1.0 - select(2.0 * a, a) * scale;
+        let k2 = R::parameter(self.k2);
+        let k3 = R::parameter(self.k3);
+        let a = k2 + k3 * 0.5;
+        let rest = R::from(1.0) - select(a * 2.0, a) * scale;
         let ratio = a * centre / rest;
-        let log = ln(select(rest, 1.0 + ratio));
-        let correction = select(ratio - 0.5 * log, log) + 0.5 * self.k3 * v;
-        (next, self.drift + (self.k2 * next - correction) + sqrt(self.k3 * (v + next)) * z_price)
+        let log = ln(select(rest, ratio + 1.0));
+        let correction = select(ratio - log * 0.5, log) + k3 * 0.5 * v;
+        (next, R::parameter(self.drift) + (k2 * next - correction) + (k3 * (v + next)).sqrt() * z_price)
     }
 }
 
 /// Prices a European option by simulating paths of the Heston model.
+///
+/// `D` is the number of random variables per step. It is 3 if any step can need the exponential case of Andersen's
+/// scheme, and otherwise 2. That case applies when the ratio ψ, which is at most ξ²/(2κθ), exceeds [`PSI_CRITICAL`].
 #[derive(Clone, Copy, Debug)]
-pub struct HestonPaths {
+pub struct HestonPaths<const D: usize> {
     payoff: Payoff,
     step: Step,
     steps: u32,
     v0: f64,
-    /// Whether any time step can need the exponential case of Andersen's scheme. That case applies when the ratio ψ,
-    /// which is at most ξ²/(2κθ), exceeds [`PSI_CRITICAL`].
-    needs_exponential: bool,
 }
 
-impl HestonPaths {
+impl<const D: usize> HestonPaths<D> {
     /// Precomputes the payoff and the coefficients of a time step.
-    pub fn new(heston: &Heston) -> HestonPaths {
-        let payoff = Payoff::new(&heston.option());
-        let step = Step::new(heston);
-        HestonPaths { payoff, step, steps: heston.steps, v0: heston.v0, needs_exponential: heston.can_reach_zero() }
-    }
-
-    /// Simulates one price path for each element of `returns`. The element accumulates the path's log return, and is
-    /// finally replaced by the option's payoff.
-    fn walk<const EXPONENTIAL: bool>(&self, draws: &mut Draws, returns: &mut [f64]) {
-        let count = returns.len();
-        returns.fill(0.0);
-        vectorized!(draws.simd, {
-            let HestonPaths { payoff, step, steps, v0, .. } = *self;
-            let mut variances = [v0; LANES];
-            let [mut z_variance, mut z_price, mut u] = [[0.0; LANES]; 3];
-            for i in 0..u64::from(steps) {
-                draws.normals(2 * i, &mut z_variance[..count]);
-                draws.normals(2 * i + 1, &mut z_price[..count]);
-                if EXPONENTIAL {
-                    draws.uniforms(i, &mut u[..count]);
-                }
-                let drawn = z_variance.iter().zip(&z_price).zip(&u);
-                for ((x, v), ((z_variance, z_price), u)) in returns.iter_mut().zip(&mut variances).zip(drawn) {
-                    let (next, log_return) = step.advance::<EXPONENTIAL>(*v, [*z_variance, *z_price, *u]);
-                    *v = next;
-                    *x += log_return;
-                }
-            }
-            for x in returns {
-                *x = payoff.at(exp(*x));
-            }
-        });
+    pub fn new(heston: &Heston) -> Self {
+        HestonPaths {
+            payoff: Payoff::new(&heston.option()),
+            step: Step::new(heston),
+            steps: heston.steps,
+            v0: heston.v0,
+        }
     }
 }
 
-impl Engine for HestonPaths {
-    fn evaluate(&mut self, draws: &mut Draws, values: &mut [f64]) {
-        if self.needs_exponential { self.walk::<true>(draws, values) } else { self.walk::<false>(draws, values) }
+/// The state is the log return and the variance.
+impl<const D: usize> Walk<D> for HestonPaths<D> {
+    const DRAWS: [Draw; D] = {
+        let all = [Draw { stride: 2, ..Draw::NORMAL }, Draw { first: 1, stride: 2, ..Draw::NORMAL }, Draw::UNIFORM];
+        *all.first_chunk().expect("a step has at most three variables")
+    };
+
+    fn steps(&self) -> u32 {
+        self.steps
+    }
+
+    fn start(&self) -> [f64; 2] {
+        [0.0, self.v0]
+    }
+
+    #[inline(always)]
+    fn step<R: Real>(&self, [log_price, v]: [R; 2], draws: [R; D]) -> [R; 2] {
+        let (next, log_return) = self.step.advance(v, [draws[0], draws[1]], draws.get(2).copied());
+        [log_price + log_return, next]
+    }
+
+    #[inline(always)]
+    fn value<R: Real>(&self, [log_price, _]: [R; 2]) -> R {
+        self.payoff.at(exp(log_price))
     }
 }

@@ -8,29 +8,28 @@ pub mod expression;
 mod fine_sketch;
 mod formula;
 pub mod functions;
+pub mod gpu;
 mod heston;
 mod paths;
 mod portfolio;
 mod sketch;
+mod statistics;
+mod walk;
 
 use crate::host::{Host, Stop};
-use crate::math::{Simd, vectorized};
+use crate::math::Simd;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 use draws::Draws;
 use evaluator::{Evaluator, LANES};
-use exact_sums::ExactSums;
-use fine_sketch::FineSketchBuilder;
 use forge_adapters::monte_carlo::bootstrap as column;
 use forge_adapters::monte_carlo::covariance;
-use forge_adapters::monte_carlo::hist::Histogram;
 use forge_adapters::monte_carlo::model::Model;
 use forge_adapters::monte_carlo::payload::Payload;
 use forge_adapters::monte_carlo::plan;
-use forge_adapters::monte_carlo::summary::{MinMax, ShardResult, Summary};
-use forge_adapters::monte_carlo::tail::{self, Largest, SIGNS};
+use forge_adapters::monte_carlo::summary::ShardResult;
 use forge_spec::encoding::encode;
-use sketch::SketchBuilder;
+use statistics::Statistics;
 
 /// The intended time between two progress reports, in nanoseconds. It is converted to a number of samples by using the
 /// estimated cost of a sample.
@@ -50,12 +49,7 @@ pub struct ShardRun {
     /// Number of finished samples.
     pub done: u64,
     evaluator: Box<Evaluator>,
-    sums: ExactSums,
-    range: MinMax,
-    hist: Option<Histogram>,
-    sketch: Option<SketchBuilder>,
-    tails: [Largest; 2],
-    fine_sketch: FineSketchBuilder,
+    statistics: Statistics,
 }
 
 impl ShardRun {
@@ -95,12 +89,7 @@ impl ShardRun {
             batch: (BATCH_NS / cost).clamp(1, BATCH_SAMPLES_MAX).next_multiple_of(step),
             done: 0,
             evaluator: Box::new(Evaluator::new(column, &payload.model, draws, payload.antithetic)),
-            sums: ExactSums::default(),
-            range: MinMax::default(),
-            hist: payload.edges.as_ref().map(|edges| Histogram::new(edges.len())),
-            sketch: payload.sketch.then(SketchBuilder::default),
-            tails: payload.tail_lengths.map(|length| Largest::new(tail::share(length, payload.count, payload.samples))),
-            fine_sketch: FineSketchBuilder::default(),
+            statistics: Statistics::new(&payload),
             payload,
         })
     }
@@ -121,23 +110,17 @@ impl ShardRun {
     /// Evaluates the samples from `first` on into `values`, and adds them to all of the shard's statistics.
     fn run_batch(&mut self, first: u64, values: &mut [f64]) {
         self.evaluator.evaluate(first, values);
-        let simd = self.evaluator.simd();
-        self.sums.add(simd, values);
-        vectorized!(simd, self.range.add(values));
-        if let (Some(hist), Some(edges)) = (&mut self.hist, &self.payload.edges) {
-            hist.add(edges, values);
+        self.statistics.add(self.evaluator.simd(), &self.payload, values);
+    }
+
+    /// Reports the shard's progress, and sends a checkpoint if one is due.
+    fn report(&mut self, host: &mut dyn Host) -> Result<(), Stop> {
+        host.progress(self.done, self.payload.count)?;
+        if self.done < self.payload.count && host.wants_checkpoint(self.done, self.payload.count) {
+            let result = self.result(host)?;
+            host.checkpoint(self.done, result);
         }
-        if let Some(sketch) = &mut self.sketch {
-            sketch.add(values);
-            self.fine_sketch.add(values);
-        }
-        for (side, tail) in self.tails.iter_mut().enumerate() {
-            if self.payload.tail_lengths[side] > 0 {
-                for value in values.iter() {
-                    tail.add(SIGNS[side] * value);
-                }
-            }
-        }
+        Ok(())
     }
 
     /// Returns the encoded result for the samples computed so far, and stores their distribution if it is needed.
@@ -145,28 +128,7 @@ impl ShardRun {
     /// # Errors
     /// [`Stop::Failed`] if the distribution cannot be stored.
     pub fn result(&mut self, host: &dyn Host) -> Result<Vec<u8>, Stop> {
-        let (sum, squares) = self.sums.sums();
-        let sum = sum.canonical();
-        let squares = squares.canonical();
-        let tails = [0, 1].map(|side| {
-            let mut tail = self.tails[side].tail();
-            tail.truncate(tail::share(self.payload.tail_lengths[side], self.done, self.payload.samples) as usize);
-            tail
-        });
-        let summary = Summary {
-            count: self.done,
-            nan: self.sums.nan,
-            positive_infinite: self.sums.positive_infinite,
-            negative_infinite: self.sums.negative_infinite,
-            sum,
-            squares,
-            min: self.range.min(),
-            max: self.range.max(),
-            hist: self.hist.clone(),
-            sketch: self.sketch.as_ref().map(SketchBuilder::sketch),
-            tails,
-            fine_sketch: self.fine_sketch.clone().finish(),
-        };
+        let summary = self.statistics.summary(&self.payload, self.done);
         let has_distribution = summary.hist.is_some() || summary.sketch.is_some();
         let distribution = if has_distribution { Some(host.put(&encode(&summary))?) } else { None };
         Ok(encode(&ShardResult { moments: summary.moments(), distribution }))
@@ -179,13 +141,9 @@ impl ShardRun {
 /// Any error of [`ShardRun::new`] or [`ShardRun::result`], or [`Stop::Cancelled`].
 pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     let mut run = ShardRun::new(payload, host)?;
-    while run.advance(run.batch) {
-        host.progress(run.done, run.payload.count)?;
-        if host.wants_checkpoint(run.done, run.payload.count) {
-            let result = run.result(host)?;
-            host.checkpoint(run.done, result);
-        }
+    while run.done < run.payload.count {
+        run.advance(run.batch);
+        run.report(host)?;
     }
-    host.progress(run.done, run.payload.count)?;
     run.result(host)
 }

@@ -3,10 +3,10 @@
 //! Prices follow geometric Brownian motion, simulated exactly. The state of a path is its log return `ln(price/spot)`,
 //! and step i uses normal i.
 
-use super::draws::Draws;
-use super::evaluator::{Engine, LANES};
-use crate::math::{exp, ln, sqrt, vectorized};
-use forge_adapters::monte_carlo::model::{self, Gbm, Monitoring, Right};
+use super::walk::{Draw, Walk};
+use crate::math::{exp, ln, sqrt};
+use crate::real::Real;
+use forge_adapters::monte_carlo::model::{self, Gbm, Right};
 
 /// The discounted payoff of a vanilla option.
 #[derive(Clone, Copy, Debug)]
@@ -26,10 +26,10 @@ impl Payoff {
 
     /// Returns the option's discounted payoff if the underlying's final price is `growth` times its spot price.
     #[inline(always)]
-    pub(super) fn at(self, growth: f64) -> f64 {
-        let gain = self.sign * (self.spot * growth - self.strike);
+    pub(super) fn at<R: Real>(self, growth: R) -> R {
+        let gain = R::parameter(self.sign) * (R::parameter(self.spot) * growth - R::parameter(self.strike));
         // This is `gain.max(0.0)` written as a comparison, because `max` would turn a NaN into 0 and could return -0.
-        self.discount * if gain <= 0.0 { 0.0 } else { gain }
+        R::parameter(self.discount) * R::select(gain.at_most(0.0), 0.0, gain)
     }
 }
 
@@ -50,27 +50,27 @@ impl Step {
     }
 
     #[inline(always)]
-    fn log_return(self, z: f64) -> f64 {
-        self.drift + self.deviation * z
+    fn log_return<R: Real>(self, z: R) -> R {
+        R::parameter(self.drift) + R::parameter(self.deviation) * z
     }
 }
 
-/// Estimates π from random points in the unit square.
-#[derive(Debug)]
+/// Estimates π from random points in the unit square. A sample's value is 4 inside the unit circle and 0 outside, which
+/// averages to π.
+#[derive(Clone, Copy, Debug)]
 pub struct Pi;
 
-impl Engine for Pi {
-    /// Draws a point in the unit square for each sample. Its value is 4 inside the unit circle and 0 outside, which
-    /// averages to π. `values` holds the x coordinates at first.
-    fn evaluate(&mut self, draws: &mut Draws, values: &mut [f64]) {
-        let ys = &mut [0.0; LANES][..values.len()];
-        draws.uniforms(0, values);
-        draws.uniforms(1, ys);
-        vectorized!(draws.simd, {
-            for (x, y) in values.iter_mut().zip(ys) {
-                *x = if *x * *x + *y * *y <= 1.0 { 4.0 } else { 0.0 };
-            }
-        });
+impl Walk<2> for Pi {
+    const DRAWS: [Draw; 2] = [Draw::UNIFORM, Draw { first: 1, ..Draw::UNIFORM }];
+
+    #[inline(always)]
+    fn step<R: Real>(&self, _: [R; 2], point: [R; 2]) -> [R; 2] {
+        point
+    }
+
+    #[inline(always)]
+    fn value<R: Real>(&self, [x, y]: [R; 2]) -> R {
+        R::select((x * x + y * y).at_most(1.0), 4.0, 0.0)
     }
 }
 
@@ -87,64 +87,54 @@ impl European {
     }
 }
 
-impl Engine for European {
-    fn evaluate(&mut self, draws: &mut Draws, values: &mut [f64]) {
-        draws.normals(0, values);
-        vectorized!(draws.simd, {
-            let European { payoff, step } = *self;
-            for value in values {
-                *value = payoff.at(exp(step.log_return(*value)));
-            }
-        });
+impl Walk<1> for European {
+    const DRAWS: [Draw; 1] = [Draw::NORMAL];
+
+    #[inline(always)]
+    fn step<R: Real>(&self, [_, unused]: [R; 2], [z]: [R; 1]) -> [R; 2] {
+        [self.step.log_return(z), unused]
+    }
+
+    #[inline(always)]
+    fn value<R: Real>(&self, [log_price, _]: [R; 2]) -> R {
+        self.payoff.at(exp(log_price))
     }
 }
 
-/// Prices an Asian option, whose payoff depends on the average price along the path.
+/// Prices an Asian option, whose payoff depends on the geometric or arithmetic average price along the path.
 #[derive(Clone, Copy, Debug)]
-pub struct Asian {
+pub struct Asian<const GEOMETRIC: bool> {
     payoff: Payoff,
     step: Step,
     steps: u32,
-    geometric: bool,
 }
 
-impl Asian {
-    /// Prepares to price an Asian option whose average is taken over `steps` time steps. The average is geometric if
-    /// `geometric` is set, and otherwise arithmetic.
-    pub fn new(gbm: &Gbm, steps: u32, geometric: bool) -> Asian {
-        Asian { payoff: Payoff::new(gbm), step: Step::new(gbm, steps), steps, geometric }
+impl<const GEOMETRIC: bool> Asian<GEOMETRIC> {
+    /// Prepares to price an Asian option whose average is taken over `steps` time steps.
+    pub fn new(gbm: &Gbm, steps: u32) -> Self {
+        Asian { payoff: Payoff::new(gbm), step: Step::new(gbm, steps), steps }
     }
 }
 
-impl Engine for Asian {
-    /// Simulates one price path for each element of `sums`. The element accumulates the path's prices relative to the
-    /// start (their logarithms, for a geometric average), and is finally replaced by the option's payoff.
-    fn evaluate(&mut self, draws: &mut Draws, sums: &mut [f64]) {
-        let normals = &mut [0.0; LANES][..sums.len()];
-        let returns = &mut [0.0; LANES];
-        sums.fill(0.0);
-        vectorized!(draws.simd, {
-            let Asian { payoff, step, steps, geometric } = *self;
-            for i in 0..u64::from(steps) {
-                draws.normals(i, normals);
-                let paths = sums.iter_mut().zip(returns.iter_mut()).zip(normals.iter());
-                if geometric {
-                    for ((sum, log_price), z) in paths {
-                        *log_price += step.log_return(*z);
-                        *sum += *log_price;
-                    }
-                } else {
-                    for ((sum, log_price), z) in paths {
-                        *log_price += step.log_return(*z);
-                        *sum += exp(*log_price);
-                    }
-                }
-            }
-            for sum in sums {
-                let mean = *sum / f64::from(steps);
-                *sum = payoff.at(if geometric { exp(mean) } else { mean });
-            }
-        });
+/// The state is the log return, and the sum of the path's prices relative to the start. For a geometric average, it is
+/// the sum of their logarithms.
+impl<const GEOMETRIC: bool> Walk<1> for Asian<GEOMETRIC> {
+    const DRAWS: [Draw; 1] = [Draw::NORMAL];
+
+    fn steps(&self) -> u32 {
+        self.steps
+    }
+
+    #[inline(always)]
+    fn step<R: Real>(&self, [log_price, sum]: [R; 2], [z]: [R; 1]) -> [R; 2] {
+        let log_price = log_price + self.step.log_return(z);
+        [log_price, sum + if GEOMETRIC { log_price } else { exp(log_price) }]
+    }
+
+    #[inline(always)]
+    fn value<R: Real>(&self, [_, sum]: [R; 2]) -> R {
+        let mean = sum / R::parameter(self.steps.into());
+        self.payoff.at(if GEOMETRIC { exp(mean) } else { mean })
     }
 }
 
@@ -155,53 +145,58 @@ impl Engine for Asian {
 /// bridge whose ends are at distances a and b from the barrier hits it with probability `exp(−2ab/(σ²T))`.
 /// Source: P. Glasserman, "Monte Carlo Methods in Financial Engineering" (2004), §6.4.
 #[derive(Clone, Copy, Debug)]
-pub struct Barrier {
+pub struct Barrier<const CONTINUOUS: bool> {
     payoff: Payoff,
     step: Step,
     terms: model::Barrier,
     /// The log return at which the barrier is hit.
     level: f64,
+    /// 1 for a barrier above the price, −1 for one below it.
+    side: f64,
     is_breached: bool,
 }
 
-impl Barrier {
-    pub fn new(gbm: &Gbm, terms: model::Barrier) -> Barrier {
-        let payoff = Payoff::new(gbm);
-        let step = Step::new(gbm, terms.steps());
-        Barrier { payoff, step, terms, level: ln(terms.level / gbm.spot), is_breached: terms.is_hit_at(gbm.spot) }
+impl<const CONTINUOUS: bool> Barrier<CONTINUOUS> {
+    pub fn new(gbm: &Gbm, terms: model::Barrier) -> Self {
+        Barrier {
+            payoff: Payoff::new(gbm),
+            step: Step::new(gbm, terms.steps()),
+            terms,
+            level: ln(terms.level / gbm.spot),
+            side: if terms.up { 1.0 } else { -1.0 },
+            is_breached: terms.is_hit_at(gbm.spot),
+        }
     }
 }
 
-impl Engine for Barrier {
-    /// Simulates one price path for each element of `survivals`. The element holds the probability that the path has
-    /// not touched the barrier, and is finally replaced by the option's payoff.
-    fn evaluate(&mut self, draws: &mut Draws, survivals: &mut [f64]) {
-        let normals = &mut [0.0; LANES][..survivals.len()];
-        let returns = &mut [0.0; LANES];
-        survivals.fill(if self.is_breached { 0.0 } else { 1.0 });
-        vectorized!(draws.simd, {
-            let Barrier { payoff, step, terms, level, .. } = *self;
-            let side = if terms.up { 1.0 } else { -1.0 };
-            for i in 0..u64::from(terms.steps()) {
-                draws.normals(i, normals);
-                for ((survival, log_price), z) in survivals.iter_mut().zip(returns.iter_mut()).zip(normals.iter()) {
-                    *log_price += step.log_return(*z);
-                    *survival = if side * (level - *log_price) <= 0.0 { 0.0 } else { *survival };
-                }
-            }
-            if terms.monitoring == Monitoring::Continuous {
-                // Weight each path by the probability that a Brownian bridge to its end stays clear of the barrier.
-                let slope = -2.0 * level / (step.deviation * step.deviation);
-                for (survival, log_price) in survivals.iter_mut().zip(returns.iter()) {
-                    let stays_clear = 1.0 - exp(slope * (level - log_price));
-                    *survival = if *survival == 0.0 { 0.0 } else { stays_clear };
-                }
-            }
-            for (value, log_price) in survivals.iter_mut().zip(returns.iter()) {
-                let weight = if terms.knock_in { 1.0 - *value } else { *value };
-                let weighted = weight * payoff.at(exp(*log_price));
-                *value = if weight == 0.0 { 0.0 } else { weighted };
-            }
-        });
+/// The state is the log return, and the probability that the path has not touched the barrier.
+impl<const CONTINUOUS: bool> Walk<1> for Barrier<CONTINUOUS> {
+    const DRAWS: [Draw; 1] = [Draw::NORMAL];
+
+    fn steps(&self) -> u32 {
+        self.terms.steps()
+    }
+
+    fn start(&self) -> [f64; 2] {
+        [0.0, if self.is_breached { 0.0 } else { 1.0 }]
+    }
+
+    #[inline(always)]
+    fn step<R: Real>(&self, [log_price, survival]: [R; 2], [z]: [R; 1]) -> [R; 2] {
+        let log_price = log_price + self.step.log_return(z);
+        let distance = R::parameter(self.side) * (R::parameter(self.level) - log_price);
+        [log_price, R::select(distance.at_most(0.0), 0.0, survival)]
+    }
+
+    #[inline(always)]
+    fn value<R: Real>(&self, [log_price, mut survival]: [R; 2]) -> R {
+        if CONTINUOUS {
+            // Weight the path by the probability that a Brownian bridge to its end stays clear of the barrier.
+            let slope = R::parameter(-2.0 * self.level / (self.step.deviation * self.step.deviation));
+            let stays_clear = R::from(1.0) - exp(slope * (R::parameter(self.level) - log_price));
+            survival = R::select(survival.equals(0.0), 0.0, stays_clear);
+        }
+        let weight = if self.terms.knock_in { R::from(1.0) - survival } else { survival };
+        R::select(weight.equals(0.0), 0.0, weight * self.payoff.at(exp(log_price)))
     }
 }

@@ -3,13 +3,13 @@
 //! A weighted sum of jointly normal returns is itself normal, so a sample needs only normal 0, however many assets there
 //! are. Its standard deviation is ‖Lᵀw‖ for the Cholesky factor L, which unlike `sqrt(wᵀCw)` stays accurate for a hedge.
 
-use super::draws::Draws;
-use super::evaluator::Engine;
+use super::walk::{Draw, Walk};
 use crate::math::sqrt;
+use crate::real::Real;
 use forge_adapters::monte_carlo::covariance::{factor, triangle_index};
 
 /// The mean and standard deviation of a portfolio's normally distributed return.
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 pub struct Portfolio {
     mean: f64,
     deviation: f64,
@@ -30,11 +30,16 @@ impl Portfolio {
     }
 }
 
-impl Engine for Portfolio {
-    fn evaluate(&mut self, draws: &mut Draws, values: &mut [f64]) {
-        draws.normals(0, values);
-        for value in values {
-            *value = self.mean + self.deviation * *value;
-        }
+impl Walk<1> for Portfolio {
+    const DRAWS: [Draw; 1] = [Draw::NORMAL];
+
+    #[inline(always)]
+    fn step<R: Real>(&self, [_, unused]: [R; 2], [z]: [R; 1]) -> [R; 2] {
+        [R::parameter(self.mean) + R::parameter(self.deviation) * z, unused]
+    }
+
+    #[inline(always)]
+    fn value<R: Real>(&self, [profit, _]: [R; 2]) -> R {
+        profit
     }
 }

@@ -7,13 +7,13 @@ use forge_adapters::monte_carlo::sketch::{BUCKETS_PER_OCTAVE, Sketch, key};
 /// Number of combinations of a double's sign and exponent.
 const PLACES: usize = 1 << 12;
 /// The number of low bits of an `f64` that do not affect which bucket of the quantile sketch it is counted in.
-const IGNORED_BITS: u32 = 52 - BUCKETS_PER_OCTAVE.ilog2();
+pub const IGNORED_BITS: u32 = 52 - BUCKETS_PER_OCTAVE.ilog2();
 /// The power of two by which subnormal numbers are multiplied to make them normal. They are then counted separately,
 /// with the same relative precision as other numbers.
-const SUBNORMAL_SCALE: f64 = (1u64 << 52) as f64;
+pub const SUBNORMAL_SCALE: f64 = (1u64 << 52) as f64;
 
 /// Counts values by their leading bits, with one lazily allocated page of counters per sign and exponent.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Counters {
     /// For each combination of sign and exponent, the index of its counters in `pages` plus one, or 0 if no such value
     /// has been counted yet.
@@ -29,7 +29,7 @@ impl Default for Counters {
 
 impl Counters {
     #[inline(always)]
-    fn add(&mut self, value: f64) {
+    fn add(&mut self, value: f64, count: u64) {
         // Each sign and exponent gets a page of buckets on first use. Pages are numbered from 1, and 0 means none yet.
         let page_number = &mut self.places[(value.to_bits() >> 52) as usize];
         if *page_number == 0 {
@@ -37,7 +37,7 @@ impl Counters {
             *page_number = self.pages.len() as u16;
         }
         let bucket = (value.to_bits() >> IGNORED_BITS) as usize % BUCKETS_PER_OCTAVE;
-        self.pages[usize::from(*page_number) - 1][bucket] += 1;
+        self.pages[usize::from(*page_number) - 1][bucket] += count;
     }
 
     /// Returns (value, count) for each nonempty bucket, where the value is the one closest to zero that falls into the
@@ -53,7 +53,7 @@ impl Counters {
 
 /// Builds a quantile sketch by counting values in buckets. Adding a value does not branch on its sign or on whether it
 /// is zero: about half of an option's payoffs are zero, so the CPU would often mispredict such a branch.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct SketchBuilder {
     subnormal: Counters,
     other: Counters,
@@ -66,11 +66,18 @@ impl SketchBuilder {
             // Zero wraps around to the largest integer, so one comparison excludes it too.
             let is_subnormal = value.abs().to_bits().wrapping_sub(1) < f64::MIN_POSITIVE.to_bits() - 1;
             if is_subnormal {
-                self.subnormal.add(value * SUBNORMAL_SCALE);
+                self.subnormal.add(value * SUBNORMAL_SCALE, 1);
             } else {
-                self.other.add(*value);
+                self.other.add(*value, 1);
             }
         }
+    }
+
+    /// Adds `count` values that a GPU has counted. `leading` is their bits without the [`IGNORED_BITS`], after
+    /// subnormal values were multiplied by [`SUBNORMAL_SCALE`].
+    pub fn add_counted(&mut self, leading: u64, were_subnormal: bool, count: u64) {
+        let counters = if were_subnormal { &mut self.subnormal } else { &mut self.other };
+        counters.add(f64::from_bits(leading << IGNORED_BITS), count);
     }
 
     /// Returns the sketch of the values added so far.

@@ -1,5 +1,6 @@
 //! Golden files for the `null` and `monte_carlo` encodings: plans, payloads, results, accumulators and documents.
 
+use crate::opencl::OpenCl;
 use forge_adapters::Registry;
 use forge_adapters::npy::{Dtype, Header};
 use forge_conformance::{Kernel, MemoryBlobs, MemoryHost, finished_stages};
@@ -60,19 +61,30 @@ fn null_matches_golden_file() {
 }
 
 #[test]
-fn pi_and_barrier_match_golden_files() {
+fn models_match_golden_files() {
+    check_pi_and_barrier(&kernel::run);
+    check_other_models(&kernel::run);
+}
+
+#[test]
+fn models_match_golden_files_on_a_gpu() {
+    let Some(device) = OpenCl::open() else { return };
+    check_pi_and_barrier(&|payload, host| device.run(payload, host));
+    check_other_models(&|payload, host| device.run(payload, host));
+}
+
+fn check_pi_and_barrier(run: Kernel<'_>) {
     let pi = json!({"model": "pi", "samples": 10, "seed": 1});
-    check("pi", encodings("monte_carlo", pi, Some(4), &kernel::run));
+    check("pi", encodings("monte_carlo", pi, Some(4), run));
     let barrier = json!({"model": "barrier", "samples": 40, "seed": 2, "stream": 3, "antithetic": true,
         "params": {"spot": 100, "strike": 95, "rate": 0.03, "dividend_yield": 0.01, "volatility": 0.25, "maturity": 0.5,
             "option": "call", "steps": 3, "barrier": 90, "direction": "down", "knock": "out"},
         "outputs": ["mean", "variance", "stderr", "hist", "quantiles"], "hist": {"edges": [0, 5, 10]},
         "quantiles": [0.25, 0.9], "exact_tail": true});
-    check("barrier", encodings("monte_carlo", barrier, Some(16), &kernel::run));
+    check("barrier", encodings("monte_carlo", barrier, Some(16), run));
 }
 
-#[test]
-fn other_models_match_golden_files() {
+fn check_other_models(run: Kernel<'_>) {
     for (model, params) in [
         ("integral", json!({"expression": "if(x0 < x1, 1, x1^2)", "lower": [0, -1], "upper": [1, 1.5]})),
         ("expr", json!({"expression": "tanh(a*z0) + u1^b", "constants": {"b": 3, "a": 0.5}})),
@@ -85,7 +97,7 @@ fn other_models_match_golden_files() {
     ] {
         let spec = json!({"model": model, "samples": 12, "seed": 2, "stream": 3, "antithetic": model != "portfolio_var", "params": params,
             "outputs": ["mean", "variance", "stderr", "quantiles"], "quantiles": [0.25, 0.9], "exact_tail": true});
-        check(model, encodings("monte_carlo", spec, Some(5), &kernel::run));
+        check(model, encodings("monte_carlo", spec, Some(5), run));
     }
 }
 

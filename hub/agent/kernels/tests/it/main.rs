@@ -8,3 +8,4 @@ mod conformance;
 mod ffmpeg;
 mod golden;
 mod monte_carlo;
+mod opencl;

@@ -324,6 +324,11 @@ fn number() -> impl Strategy<Value = Tree> {
     })
 }
 
+/// Returns random expressions in `u0`, `z0` and the constants `half` and `four`.
+pub fn random_text() -> impl Strategy<Value = String> {
+    number().prop_map(|tree| print(&tree, false))
+}
+
 fn same(a: f64, b: f64) -> bool {
     a.to_bits() == b.to_bits() || (a.is_nan() && b.is_nan())
 }

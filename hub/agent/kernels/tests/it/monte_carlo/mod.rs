@@ -3,6 +3,8 @@
 mod checks;
 mod coverage;
 mod expression;
+mod gpu_bits;
+mod gpu_setbacks;
 mod models;
 mod oracle_models;
 mod oracle_numbers;
