@@ -14,6 +14,7 @@
 //! * [`blobs`]: downloads, uploads and their cache
 //! * `data_dir`, [`machine`]: what an agent remembers across restarts; its processors, memory and disk
 
+pub mod accelerators;
 pub mod attempt;
 pub mod blobs;
 mod daemon;

@@ -21,6 +21,7 @@ pub use forge_protocol::log::Stream;
 pub use log::{Log, Logs};
 pub use shutdown::{Shutdown, Trigger};
 
+use crate::accelerators::Accelerators;
 use crate::blobs::{BlobHost, ShardBlobs};
 use crate::runner::SandboxPolicy;
 use build::BuildWait;
@@ -58,6 +59,7 @@ pub struct Attempt {
     lease: LeaseId,
     placement: Placement,
     policy: Arc<SandboxPolicy>,
+    accelerators: Arc<Accelerators>,
     pub(crate) build: BuildWait,
     blobs: Option<ShardBlobs>,
     logs: OnceLock<Logs>,
@@ -180,6 +182,7 @@ impl Attempt {
             lease,
             placement,
             policy: Arc::default(),
+            accelerators: Arc::default(),
             build: BuildWait::default(),
             blobs,
             logs,
@@ -201,6 +204,15 @@ impl Attempt {
 
     pub(crate) fn policy(&self) -> Arc<SandboxPolicy> {
         self.policy.clone()
+    }
+
+    /// Sets the GPUs on which the agent may compute the shards of built-in kinds.
+    pub fn with_accelerators(self, accelerators: Arc<Accelerators>) -> Attempt {
+        Attempt { accelerators, ..self }
+    }
+
+    pub(crate) fn accelerators(&self) -> Arc<Accelerators> {
+        self.accelerators.clone()
     }
 
     /// Sets the hub's terms for the task, such as its time limit, and the agent's shutdown signal.

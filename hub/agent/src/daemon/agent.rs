@@ -208,7 +208,7 @@ pub(crate) fn spawn(fleet: Fleet, key: Identity, mut stored: Stored, mut config:
         cache.trim();
         Vec::new()
     });
-    let work = Work::new(
+    let mut work = Work::new(
         registry,
         config.policy,
         config.kinds,
@@ -218,6 +218,7 @@ pub(crate) fn spawn(fleet: Fleet, key: Identity, mut stored: Stored, mut config:
         fleet.pool(),
         blobs,
     );
+    work.accelerators = config.gpus.accelerators.clone();
 
     let memory_mib = config.memory_bytes >> 20;
     tracing::info!(%agent, host = %config.host, cpus, memory_mib, data = %config.data.display(), "starting the agent");

@@ -3,7 +3,7 @@
 
 use super::config::AgentConfig;
 use crate::runner::Isolation;
-use forge_event::{Capabilities, CommandConsent, Features, RELEASE};
+use forge_event::{Capabilities, CommandConsent, Features, GpuUse, RELEASE};
 use std::collections::BTreeSet;
 
 /// The kinds whose kernels use fused multiply-add. A CPU without it would compute the same bits, hundreds of times
@@ -37,6 +37,7 @@ pub fn offer(config: &AgentConfig, software: impl IntoIterator<Item = String>) -
     if config.only_verifies {
         features.extend([Features::VERIFY_ONLY]);
     }
+    features.extend(config.gpus.accelerators.state().map(GpuUse::feature));
     Capabilities {
         host: config.host.clone(),
         time_left: config.time_left.map(|left| forge_event::DurationMs(left.as_millis() as u64)),

@@ -1,11 +1,11 @@
 //! A dishonest agent, used to demonstrate and test that the hub detects wrong results.
 
 use super::command::{Commands, attempt_of};
+use super::monte_carlo;
 use super::registry::{BuiltIn, Executor, Registry};
 use crate::attempt::{AgentHost, Stream};
 use forge_adapters::monte_carlo::payload::Payload;
 use forge_kernels::host::Stop;
-use forge_kernels::monte_carlo;
 use forge_tasks::command::TaskResult;
 
 /// Simulates with the wrong seed. The result passes every structural check, but is wrong.

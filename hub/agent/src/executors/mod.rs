@@ -8,6 +8,7 @@ pub(crate) mod environments;
 pub mod ffmpeg;
 pub mod gpus;
 mod idle;
+mod monte_carlo;
 pub mod null;
 pub mod python;
 mod registry;
@@ -35,7 +36,7 @@ pub type Kernel = fn(&[u8], &mut dyn AgentHost) -> Result<Vec<u8>, Stop>;
 /// The built-in kernels by kind. Each has the version of its adapter in this build.
 pub const BUILT_IN: [(&str, Kernel); 6] = [
     ("null", null::run),
-    ("monte_carlo", |payload, host| forge_kernels::monte_carlo::run(payload, host)),
+    ("monte_carlo", monte_carlo::run),
     ("blas", |payload, host| forge_kernels::blas::run(payload, host)),
     ("ffmpeg", ffmpeg::run),
     ("climate_pca", climate_pca::run),
@@ -144,7 +145,7 @@ mod tests {
         let adapter = Registry.newest("monte_carlo").expect("built-in kind");
         let spec = serde_json::json!({"model": "pi", "samples": samples, "seed": 1});
         let spec = adapter.check_spec(&spec, None).expect("valid spec").spec;
-        let hints = PlanHints { shard_cells: Some(samples), cpus: 1 };
+        let hints = PlanHints { shard_cells: Some(samples), cpus: 1, has_gpus: false };
         let plan = adapter.plan(&JobProgress::new(&spec), hints, &NoBlobs).expect("planning needs no blobs");
         adapter.payload(&spec, &plan.body, 0)
     }

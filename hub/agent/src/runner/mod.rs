@@ -61,6 +61,7 @@ pub(crate) use usage::disk_bytes;
 pub(crate) use worker::{Halt, Worker};
 pub(crate) use workspace::{Access, SharedInputs, Workspace, Written, parents};
 
+use crate::accelerators::worker as gpu_worker;
 use forge_event::FailureCode;
 use forge_kernels::host::Stop;
 use std::path::{Path, PathBuf};
@@ -81,11 +82,12 @@ static PROGRAM: OnceLock<PathBuf> = OnceLock::new();
 /// it first in `main`, before any thread starts.
 ///
 /// If the process was started as a runner, this does not return. Without a call to `init` or [`use_program`], agents
-/// do not offer `ffmpeg`, and can neither run commands nor read NetCDF files.
+/// do not offer `ffmpeg`, and can neither run commands, read NetCDF files nor compute on GPUs.
 pub fn init() {
     let main = match std::env::args_os().nth(1) {
         Some(role) if role == SUPERVISE => supervisor::main,
         Some(role) if role == CONFINE => confined::main,
+        Some(role) if role == gpu_worker::ROLE => gpu_worker::main,
         _ => {
             if let Ok(program) = platform::own_executable() {
                 use_program(program);
@@ -100,6 +102,11 @@ pub fn init() {
 /// must come from the same build as this program. Only the first call has an effect.
 pub fn use_program(path: impl Into<PathBuf>) {
     PROGRAM.get_or_init(|| path.into());
+}
+
+/// Returns the executable of the agent's helper processes, or the reason why there is none.
+pub(crate) fn program() -> Result<&'static Path, &'static str> {
+    PROGRAM.get().map(PathBuf::as_path).ok_or(NO_PROGRAM)
 }
 
 /// Returns the strongest sandbox that works on this machine. The first call finds it by running a task in `folder`.

@@ -1,6 +1,7 @@
 //! What a running shard sees of its agent: blobs, cancellation, progress and checkpoints.
 
 use super::report::Report;
+use crate::accelerators::Accelerators;
 use crate::attempt::{AgentHost, Attempt, Placement, Shutdown};
 use crate::blobs::ShardBlobs;
 use crate::runner::SandboxPolicy;
@@ -50,11 +51,12 @@ impl ShardHost {
         terms: Option<TaskTerms>,
         shutdown: Shutdown,
         policy: Arc<SandboxPolicy>,
+        accelerators: Arc<Accelerators>,
     ) -> ShardHost {
         let cancelled = Arc::<AtomicBool>::default();
         let blobs = blobs.map(|blobs| blobs.cancelled_by(cancelled.clone()));
         let attempt = Attempt::new(checkpoints.lease, blobs).placed(placement).with_terms(terms, shutdown);
-        let attempt = Some(Arc::new(attempt.with_policy(policy)));
+        let attempt = Some(Arc::new(attempt.with_policy(policy).with_accelerators(accelerators)));
         ShardHost { cancelled, progress_permille: Arc::default(), resources, attempt, checkpoints: Some(checkpoints) }
     }
 

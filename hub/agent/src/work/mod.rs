@@ -11,6 +11,7 @@ mod shortages;
 #[cfg(test)]
 mod tests;
 
+use crate::accelerators::Accelerators;
 use crate::attempt::{AgentHost, Attempt, Placement, REPORTED_AGE_MIN, Shutdown, Trigger};
 use crate::blobs::{Blobs, ShardBlobs};
 use crate::data_dir::running_file::RunningFile;
@@ -43,6 +44,7 @@ const SHUTTING_DOWN: &str = "the agent was shutting down";
 pub(crate) struct Work {
     registry: Arc<Registry>,
     policy: Arc<SandboxPolicy>,
+    pub accelerators: Arc<Accelerators>,
     /// The cluster's incarnation, which changes with each recovery or restore, when this agent last connected.
     pub incarnation: EventIndex,
     pool: Pool,
@@ -97,6 +99,7 @@ impl Work {
         Work {
             registry: Arc::new(registry),
             policy: Arc::new(policy),
+            accelerators: Arc::default(),
             incarnation: EventIndex::default(),
             pool,
             kinds,
@@ -533,6 +536,7 @@ impl Work {
                 assign.task,
                 self.shutdown.clone(),
                 self.policy.clone(),
+                self.accelerators.clone(),
             );
             self.running.insert(assign.lease, host.clone());
             self.pool.submit(ReadyShard {

@@ -112,7 +112,10 @@ impl Pool {
             if let Some(attempt) = shard.host.attempt() {
                 shard.registry.make_room_for(&shard.executor, attempt.placement());
             }
+            // Only a task has GPUs in its placement.
+            let claim = shard.host.attempt().map(|attempt| attempt.accelerators().claim(attempt.placement().gpus));
             let result = run_watched(&shard, &tasks).map_err(|stop| hand_back_if_offer_is_outdated(&shard, stop));
+            drop(claim);
             let result = result.and_then(|result| finish(&shard, result).map_err(shortages::recode));
             // Sending fails only if the agent has stopped, in which case nobody needs the report.
             let _ = shard.reports.blocking_send(Report::Ended(shard.lease, result));

@@ -105,6 +105,31 @@ async fn only_tasks_that_have_not_started_are_handed_back() {
     assert_eq!(*executor.started.lock().expect("no thread has panicked"), [running]);
 }
 
+#[tokio::test]
+async fn task_keeps_built_in_shards_off_its_gpu_while_it_runs() {
+    let folder = tempfile::tempdir().expect("create a temporary directory");
+    let executor = Stepped { barrier: Arc::new(Barrier::new(2)), started: Arc::default() };
+    let mut work = one_cpu(executor.clone(), folder.path());
+    let gpu = |index: usize| crate::accelerators::Offered {
+        index,
+        uuid: None,
+        device: index.to_string().into(),
+        model: "h200".into(),
+        is_nvidia: true,
+        worker_program: Err("no shard runs"),
+    };
+    work.accelerators.replace((0..2).map(gpu), &Default::default());
+    let lease = LeaseId { job: JobId(1), shard: 0, attempt: 1 };
+    let terms = TaskTerms { gpus: forge_event::GpuSet(0b10), ..TaskTerms::default() };
+    assert_eq!(work.start(Assign { task: Some(terms), ..task(lease) }), None);
+
+    let mut claimed = Vec::new();
+    executor.meet(|| claimed = work.accelerators.claimed());
+    executor.meet(|| ());
+    next_failure(&mut work).await;
+    assert_eq!([claimed, work.accelerators.claimed()], [[false, true], [false, false]]);
+}
+
 /// An executor that starts its program in place if the payload is not empty, and then fails with a full disk.
 struct InPlace;
 

@@ -31,7 +31,7 @@ pub fn add_all(monitor: &mut Monitor, scratch: &Path) {
     let for_ffmpeg = folder.clone();
     monitor
         .add(Subject::Software, move |config, software| vec![ffmpeg::examine(&for_ffmpeg(), &config.policy, software)]);
-    monitor.add(Subject::Gpus, move |config, _| config.gpus.refresh(config.task_sandbox().as_ref(), &folder()));
+    monitor.add(Subject::Gpus, move |config, _| gpus(config, &folder()));
 
     // The other probes matter only to an agent that runs commands.
     let Some(sandbox) = sandbox else { return };
@@ -58,6 +58,15 @@ fn confinement(config: &AgentConfig) -> Vec<Finding> {
         for finding in &mut findings {
             finding.level = finding.level.min(Level::Warning);
         }
+    }
+    findings
+}
+
+/// Reports which GPUs are on offer, and whether built-in shards are computed on them.
+fn gpus(config: &AgentConfig, scratch: &Path) -> Vec<Finding> {
+    let mut findings = config.gpus.refresh(config.task_sandbox().as_ref(), scratch);
+    if config.kinds.is_empty() || config.kinds.iter().any(|kind| kind == "monte_carlo") {
+        findings.extend(config.gpus.accelerators.examine(config.cpus));
     }
     findings
 }

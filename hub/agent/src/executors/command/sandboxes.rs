@@ -262,7 +262,7 @@ impl Sandboxes {
             Some(image) if image.is_image => {
                 access.image = Some(image.prefix().to_string_lossy().into_owned());
                 if has_gpus {
-                    access.mounts.extend(gpus::driver_files());
+                    access.mounts.extend(self.gpus.driver_files());
                 }
             }
 

@@ -1,13 +1,17 @@
 //! What a task needs in order to use its GPUs: devices, files and variables.
 
-use super::driver::Gpu;
+use super::driver::{Gpu, GpuSources, SMI};
 use crate::runner::{Isolation, Mount, on_path};
 use forge_event::Resources;
 use forge_event::gpu::{Amount, WHOLE_PERMILLE};
+use std::collections::BTreeMap;
 use std::fs;
+use std::path::PathBuf;
 
-/// The folders in which CUDA looks up the hardware, and which a task with a GPU must therefore be able to read.
-pub const READABLE: [&str; 4] = ["/sys/bus", "/sys/class", "/sys/devices", "/sys/module"];
+/// Where Google Kubernetes Engine, among others, mounts the driver into a container.
+const MOUNTED_DRIVER: &str = "/usr/local/nvidia";
+/// The folders that a task with a GPU must be able to read: those in which CUDA looks up the hardware, and the driver.
+pub const READABLE: [&str; 5] = ["/sys/bus", "/sys/class", "/sys/devices", "/sys/module", MOUNTED_DRIVER];
 /// The devices that every CUDA program needs besides its GPUs.
 const CONTROL_DEVICES: [&str; 3] = ["nvidiactl", "nvidia-uvm", "nvidia-uvm-tools"];
 pub const VARIABLE: &str = "CUDA_VISIBLE_DEVICES";
@@ -17,28 +21,33 @@ pub const DRIVER_MOUNT: &str = "/task/nvidia";
 
 /// Returns read-only mounts for this machine's NVIDIA libraries and tools, for a task that runs in a container image.
 /// They must match the kernel's driver, so the image cannot bring its own.
-pub fn driver_files() -> Vec<Mount> {
-    let folders = [format!("/usr/lib/{}-linux-gnu", std::env::consts::ARCH), "/usr/lib64".into(), "/usr/lib".into()];
+pub(super) fn driver_files(machine: &GpuSources) -> Vec<Mount> {
     let is_driver = |name: &str| {
         ["libcuda.so", "libnvidia-", "libnvcuvid.so", "libnvoptix.so"].iter().any(|start| name.starts_with(start))
     };
-    let mut files = Vec::new();
-    for folder in folders {
-        let Ok(entries) = fs::read_dir(folder) else { continue };
-        for entry in entries.flatten() {
-            if entry.file_name().to_str().is_some_and(is_driver) && entry.path().is_file() {
-                files.push(entry.path());
+    let mounted = machine.root.join(MOUNTED_DRIVER.trim_start_matches('/'));
+    let system = [&format!("usr/lib/{}-linux-gnu", std::env::consts::ARCH), "usr/lib64", "usr/lib"];
+    let system = system.map(|folder| machine.root.join(folder));
+    // Only a folder with the driver's main library counts, because the toolkit has stubs with the same names.
+    let own = std::env::split_paths(&machine.library_path).filter(|folder| folder.join("libcuda.so.1").is_file());
+
+    // As for the dynamic linker, the first file with a name wins.
+    let mut files = BTreeMap::new();
+    for folder in own.chain([mounted.join("lib64")]).chain(system) {
+        for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+            if let Ok(name) = entry.file_name().into_string()
+                && is_driver(&name)
+                && entry.path().is_file()
+            {
+                files.entry(name).or_insert(entry.path());
             }
         }
     }
-    files.extend(on_path("nvidia-smi", "/usr/bin"));
+    let search_path = format!("{}:{}/bin:/usr/bin", machine.search_path, mounted.display());
+    files.extend(on_path(SMI, &search_path).next().map(|path| (SMI.into(), path)));
 
-    let mount = |path: std::path::PathBuf| {
-        Some(Mount {
-            target: format!("{DRIVER_MOUNT}/{}", path.file_name()?.to_str()?),
-            source: path.to_str()?.into(),
-            is_writable: false,
-        })
+    let mount = |(name, path): (String, PathBuf)| {
+        Some(Mount { target: format!("{DRIVER_MOUNT}/{name}"), source: path.to_str()?.into(), is_writable: false })
     };
     files.into_iter().filter_map(mount).collect()
 }
@@ -82,5 +91,26 @@ impl Assigned {
         let control = CONTROL_DEVICES.map(|name| first.device.with_file_name(name));
         let paths = self.0.iter().map(|gpu| gpu.device.clone()).chain(control);
         paths.map(|path| path.to_string_lossy().into_owned()).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn images_get_the_driver_wherever_it_is_but_no_stubs() {
+        let root = tempfile::tempdir().expect("create a directory");
+        let files = "stubs/libnvidia-ml.so own/libcuda.so.1 usr/lib/libcuda.so.1 usr/local/nvidia/lib64/libnvidia-ml.so.1 \
+            usr/local/nvidia/lib64/libother.so";
+        for path in files.split(' ').map(|file| root.path().join(file)) {
+            fs::create_dir_all(path.parent().expect("it is in a folder")).expect("create a directory");
+            fs::write(path, "").expect("write a file");
+        }
+        let prefix = format!("{}/", root.path().display());
+        let library_path = format!("{prefix}stubs:{prefix}own");
+        let mounts = driver_files(&GpuSources { root: root.path().into(), library_path, ..GpuSources::default() });
+        let sources = Vec::from_iter(mounts.iter().filter_map(|mount| mount.source.strip_prefix(&prefix)));
+        assert_eq!(sources, ["own/libcuda.so.1", "usr/local/nvidia/lib64/libnvidia-ml.so.1"]);
     }
 }

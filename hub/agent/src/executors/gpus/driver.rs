@@ -13,6 +13,7 @@ use std::{fs, io};
 /// The NVIDIA driver's folder, relative to the root directory. It has a subfolder for each GPU, named after the GPU's
 /// PCI address.
 const DRIVER_FOLDER: &str = "proc/driver/nvidia/gpus";
+pub(super) const SMI: &str = "nvidia-smi";
 const QUERY: [&str; 2] = ["--query-gpu=name,memory.total,uuid,mig.mode.current", "--format=csv,noheader,nounits"];
 /// Timeout for a program that uses the driver. Without persistence mode, each GPU takes seconds to wake up.
 pub(super) const TIME_MAX: Duration = Duration::from_secs(60);
@@ -32,6 +33,7 @@ pub struct GpuSources {
     /// Whether the agent's enrolment token is on its command line. Under some sandboxes, a task with a GPU could read
     /// it there, so no GPUs are offered.
     pub has_token_argument: bool,
+    pub opencl: crate::accelerators::OpenClSettings,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -64,6 +66,7 @@ impl GpuSources {
             library_path: std::env::var("LD_LIBRARY_PATH").unwrap_or_default(),
             visible,
             has_token_argument: std::env::args_os().any(|word| is_token(word.as_encoded_bytes())),
+            opencl: Default::default(),
         }
     }
 
@@ -87,7 +90,7 @@ impl GpuSources {
     }
 
     fn nvidia_smi(&self) -> Option<PathBuf> {
-        on_path("nvidia-smi", &self.search_path).next()
+        on_path(SMI, &self.search_path).next()
     }
 
     pub(super) fn device(&self, minor: usize) -> PathBuf {
@@ -185,6 +188,40 @@ fn parse_row(line: &str) -> Option<Gpu> {
     let memory_mib: u32 = if memory.starts_with('[') { 0 } else { memory.parse().ok()? };
     let uuid = fields.next().filter(|uuid| uuid.starts_with("GPU-")).map(String::from);
     let is_partitioned = fields.next() == Some("Enabled");
-    let nearest_gib = memory_mib.saturating_add(512) / 1024;
-    Some(Gpu { model, memory_gib: nearest_gib, uuid, is_partitioned, ..Gpu::default() })
+    Some(Gpu { model, memory_gib: nominal_gib(memory_mib), uuid, is_partitioned, ..Gpu::default() })
+}
+
+/// Returns the memory on a GPU's data sheet, which is what jobs ask for, given the memory that its driver reports.
+///
+/// The driver leaves out what it keeps for itself, which is less than 1 GiB. Cards with GDDR memory, which have at most
+/// 48 GiB in multiples of 8, also lose a sixteenth to error correction.
+fn nominal_gib(reported_mib: u32) -> u32 {
+    let gib = reported_mib.div_ceil(1024);
+    let with_correction = gib.next_multiple_of(8);
+    if with_correction <= 48 && reported_mib * 109 >= with_correction * 1024 * 100 { with_correction } else { gib }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn memory_is_that_of_the_data_sheet() {
+        let cards = [
+            ("T400", 2048, 2),
+            ("RTX 2080 Ti", 11_264, 11),
+            ("T4", 15_360, 16),
+            ("RTX 4000 Ada", 20_475, 20),
+            ("A10G", 22_731, 24),
+            ("L4", 23_034, 24),
+            ("RTX 4090", 24_564, 24),
+            ("L40S", 46_068, 48),
+            ("H100", 81_559, 80),
+            ("H200", 143_771, 141),
+            ("unknown", 0, 0),
+        ];
+        for (name, reported_mib, gib) in cards {
+            assert_eq!(nominal_gib(reported_mib), gib, "{name}");
+        }
+    }
 }

@@ -9,11 +9,12 @@ mod driver;
 mod selection;
 mod self_test;
 
-pub(crate) use access::{Assigned, DRIVER_MOUNT, READABLE, VARIABLE, driver_files, share_variables};
+pub(crate) use access::{Assigned, DRIVER_MOUNT, READABLE, VARIABLE, share_variables};
 pub use driver::GpuSources;
 
+use crate::accelerators::{Accelerators, Offered};
 use crate::machine::Finding;
-use crate::runner::{Isolation, Sandbox};
+use crate::runner::{Isolation, Mount, Sandbox};
 use driver::Gpu;
 use forge_event::gpu::{COUNT_MAX, WHOLE_PERMILLE};
 use forge_event::{FailureCode, GpuSet, Gpus, Resources};
@@ -21,7 +22,7 @@ use forge_kernels::host::Stop;
 use self_test::Verdict;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// How long the agent waits before it examines its GPUs again, unless devices appear or disappear. The check has to be
@@ -40,6 +41,8 @@ pub struct Inventory {
     /// list, so it is not kept locked during the slow examination of the GPUs.
     offered: Mutex<Vec<Gpu>>,
     last_probe: Mutex<Probe>,
+    /// The same GPUs as in `offered`, for the shards of built-in kinds.
+    pub accelerators: Arc<Accelerators>,
 }
 
 /// What the agent found when it last examined its GPUs. It is kept from one refresh to the next.
@@ -82,6 +85,11 @@ impl Inventory {
         let smallest_gib = gpus.iter().map(|gpu| gpu.memory_gib).min()?;
         let memory_gib = if smallest_gib > 0 { smallest_gib } else { declared_gib };
         Some(Gpus { model, permille: gpus.len() as u32 * WHOLE_PERMILLE, memory_gib }.to_string())
+    }
+
+    /// Returns the mounts that give a container image this machine's driver.
+    pub(crate) fn driver_files(&self) -> Vec<Mount> {
+        self.machine.as_ref().map(access::driver_files).unwrap_or_default()
     }
 
     fn declared(&self) -> Option<Gpus<'_>> {
@@ -149,6 +157,15 @@ impl Inventory {
         }
 
         probe.valid_until = Some(Instant::now() + if gpus.is_empty() { RETRY_INTERVAL } else { PROBE_INTERVAL });
+        let for_shards = |Gpu { index, uuid, device, model, .. }| Offered {
+            index,
+            uuid,
+            device,
+            model,
+            is_nvidia: probe.has_had_driver,
+            worker_program: crate::runner::program(),
+        };
+        self.accelerators.replace(gpus.iter().cloned().map(for_shards), &machine.opencl);
         *lock(&self.offered) = gpus;
         findings.push(Finding::ok(
             self.offer().map_or("this agent has no GPUs to offer".into(), |offer| format!("GPUs to offer: {offer}")),

@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 /// The CUDA self-test. It prints a line before each step, so the last line says which step failed. It is written in
-/// Python because loading CUDA from Rust would need `unsafe`.
+/// Python, so that it runs in the sandbox as a task's program would.
 const SCRIPT: &str = r#"import ctypes
 print("forge: cannot load libcuda.so.1")
 cuda = ctypes.CDLL("libcuda.so.1")
@@ -51,9 +51,6 @@ impl Verdict {
     fn of(output: &str, place: Place) -> Verdict {
         match output.lines().rev().find_map(|line| line.trim().strip_prefix("forge: ")) {
             Some("ok") => Verdict::Passed(place),
-            // If libcuda cannot be loaded even outside the sandbox, skip the test instead of withdrawing the GPUs.
-            // Users' programs may know where the library is, or may not use CUDA at all.
-            Some(NO_LIBRARY) if place == Place::Outside => Verdict::Skipped(NO_LIBRARY.into()),
             Some(reason) => Verdict::Failed(place, reason.into()),
             None => Verdict::Skipped(format!("python3 failed ({})", output.lines().last().unwrap_or("no output"))),
         }
@@ -68,9 +65,13 @@ impl From<Verdict> for Finding {
             Verdict::Passed(Place::Sandbox) => Finding::ok("CUDA starts in the sandbox"),
             Verdict::Skipped(reason) => Finding::warning(
                 format!("the CUDA self-test was skipped: {reason}"),
-                "the test needs the system's python3 and the driver's libcuda.so.1; install what is missing",
+                "the test needs the system's python3; install it",
             ),
             Verdict::TimedOut => Finding::error(format!("CUDA did not start within {} s", TIME_MAX.as_secs()), repair),
+            Verdict::Failed(Place::Outside, reason) if reason == NO_LIBRARY => Finding::error(
+                format!("CUDA does not start on this machine: {reason}"),
+                "install the driver's CUDA library, or add its folder to the agent's LD_LIBRARY_PATH",
+            ),
             Verdict::Failed(Place::Outside, reason) => {
                 Finding::error(format!("CUDA does not start on this machine: {reason}"), repair)
             }

@@ -197,7 +197,7 @@ fn unchanged_machine_is_not_probed_again() {
 }
 
 #[test]
-fn cuda_opens_its_devices_and_names_a_thread_at_every_level() {
+fn cuda_opens_its_devices_listens_and_names_a_thread_at_every_level() {
     let rig = Rig::with_cuda("dev/nvidiactl");
     confining().for_each(|sandbox| rig.assert_offers(Some(sandbox), ONE_A100, "CUDA starts in the sandbox"));
 }
@@ -221,4 +221,47 @@ fn under_landlock_a_gpu_exposes_command_lines_but_no_token() {
     assert_eq!(rig.run(sandbox, GpuSet(0), 0, &text), Ok(String::new()));
     let exposed = Rig::configured(&[A100], None, |machine| machine.has_token_argument = true);
     exposed.assert_offers(Some(sandbox), None, "--token-file");
+}
+
+#[test]
+fn gpu_is_not_offered_without_the_cuda_library() {
+    let rig = Rig::with_cuda("dev/nvidiactl");
+    rig.shell("echo broken > lib/libcuda.so.1");
+    rig.assert_offers(None, None, "add its folder to the agent's LD_LIBRARY_PATH");
+}
+
+#[test]
+fn only_a_task_with_a_gpu_may_allocate_a_file() {
+    let rig = Rig::new(&[A100]);
+    rig.assert_offers(None, ONE_A100, "");
+    let text =
+        "fallocate -l 4096 plain && echo plain; touch beyond; fallocate --keep-size -l 4096 beyond && echo beyond";
+    for sandbox in confining() {
+        assert_eq!(rig.run(sandbox, GpuSet(1), 1000, text), Ok("plain".into()), "{sandbox:?}");
+        assert_eq!(rig.run(sandbox, GpuSet(0), 0, text), Ok(String::new()), "{sandbox:?}");
+    }
+}
+
+#[test]
+fn only_a_task_with_a_gpu_may_create_a_file_in_memory() {
+    let rig = Rig::new(&[A100]);
+    rig.assert_offers(None, ONE_A100, "");
+    let text = r#"/usr/bin/python3 -c 'import os; os.memfd_create("x")' && echo created; true"#;
+    for sandbox in confining() {
+        assert_eq!(rig.run(sandbox, GpuSet(1), 1000, text), Ok("created".into()), "{sandbox:?}");
+        assert_eq!(rig.run(sandbox, GpuSet(0), 0, text), Ok(String::new()), "{sandbox:?}");
+    }
+}
+
+#[test]
+fn under_landlock_a_gpu_gives_no_way_to_a_service_of_the_machine() {
+    let Some(sandbox) = confining().find(|sandbox| sandbox.isolation() == Isolation::Landlock) else { return };
+    let rig = Rig::new(&[A100]);
+    rig.assert_offers(Some(sandbox), ONE_A100, "");
+    let text = r#"/usr/bin/python3 -c '
+from socket import *
+for call in "socket(AF_UNIX, SOCK_STREAM)", "socket(AF_UNIX, SOCK_DGRAM)", "socket()", "socket(AF_UNIX, SOCK_SEQPACKET).connect(\"/run/x\")":
+    try: eval(call)
+    except OSError as error: print(error.errno, end=" ")'"#;
+    assert_eq!(rig.run(sandbox, GpuSet(1), 1000, text), Ok("1 1 1 1".into()));
 }

@@ -3,4 +3,4 @@
 mod counted;
 mod hub;
 mod loopback;
-mod support;
+pub mod support;

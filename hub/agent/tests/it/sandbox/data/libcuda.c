@@ -2,6 +2,7 @@
 #include <fcntl.h>
 #include <pthread.h>
 #include <stdio.h>
+#include <sys/socket.h>
 #include <sys/syscall.h>
 #include <unistd.h>
 
@@ -18,6 +19,11 @@ int cuInit(unsigned flags) {
     /* The first call after a boot creates this device. */
     if (access(ROOT "/dev/nvidia-uvm", F_OK) != 0) link(ROOT "/dev/nvidiactl", ROOT "/dev/nvidia-uvm");
     if (open(ROOT "/dev/nvidia-uvm", O_RDWR) < 0 || open(ROOT "/dev/nvidia0", O_RDWR) < 0) return NO_DEVICE;
+
+    /* An address that has only its family makes the kernel choose an abstract one. */
+    int listener = socket(AF_UNIX, SOCK_SEQPACKET | SOCK_CLOEXEC, 0);
+    struct sockaddr address = {AF_UNIX};
+    if (bind(listener, &address, sizeof address.sa_family) != 0 || listen(listener, 1) != 0) return OPERATING_SYSTEM;
 
     int is_named = 0;
     pthread_t thread;

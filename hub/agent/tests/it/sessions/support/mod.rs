@@ -108,13 +108,18 @@ impl TestHub {
 
     /// Creates a provider and returns an enrolment token for it.
     pub async fn token(&mut self) -> String {
+        self.token_for(true).await
+    }
+
+    /// Like [`TestHub::token`], for an anchor or for an agent on probation.
+    pub async fn token_for(&mut self, is_anchor: bool) -> String {
         let provider = ProviderId::from_event(self.commit(ProviderCreated { name: "provider".into() }).await.index);
         self.secrets += 1;
         let secret = Secret([self.secrets; 32]);
         let hubs = vec![self.address.clone()];
         let token = Token { kind: TokenKind::Agent, cluster: self.handle.cluster(), secret, hubs };
         let expires_at = self.handle.clock().now().after(DurationMs(600_000));
-        self.commit(EnrolmentCreated::single_use(provider, true, expires_at, token.digest())).await;
+        self.commit(EnrolmentCreated::single_use(provider, is_anchor, expires_at, token.digest())).await;
         token.encode()
     }
 
