@@ -1,6 +1,6 @@
 //! Rehearses a large fleet: emulated agents come and go while they run one job of commands with inputs and outputs.
 
-mod agent;
+pub mod agent;
 mod audit;
 mod host;
 mod onlooker;

@@ -8,6 +8,7 @@ mod dispatch;
 mod failover;
 mod fleet;
 mod forward_links;
+mod gpus;
 mod growth;
 mod job_history;
 mod limits;
@@ -73,6 +74,8 @@ enum Bench {
     Agents(agents::Agents),
     /// Cost of a task in a large fleet of emulated agents that come and go
     Fleet(fleet::Rehearsal),
+    /// How busy one node keeps a fleet of emulated GPUs with a Monte Carlo job
+    Gpus(gpus::GpuFleet),
     /// Write downtime when the leader is killed
     Failover(failover::Failover),
     /// Dashboard, list and point-in-time query latency on a hub with many jobs
@@ -116,6 +119,7 @@ async fn measure(cli: Cli) -> Result<ExitCode> {
             Bench::Loss(options) => loss::run(&options, dir).await,
             Bench::Agents(options) => agents::run(&options, dir).await,
             Bench::Fleet(options) => fleet::run(&options, dir).await,
+            Bench::Gpus(options) => gpus::run(&options, dir).await,
             Bench::Failover(options) => failover::run(&options, dir).await,
             Bench::Pages(options) => pages::run(&options, dir).await,
             Bench::Growth(options) => growth::run(&options, dir).await,

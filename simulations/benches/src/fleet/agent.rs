@@ -94,14 +94,14 @@ impl Arrivals {
     /// Runs a new agent until one of the `faults` ends it, and removes those that have happened.
     async fn run_agent(&self, fleet: &Fleet, faults: &mut Vec<(Instant, Fault)>) -> Result<()> {
         let key = Identity::generate();
-        let id = self.enrol(fleet, &key).await?;
+        let id = enrol(fleet, &key, &self.token).await?;
         let host = EmulatedHost::new(self.workload.clone(), self.offer.resources(CPUS));
         let offers = watch::Sender::new(self.offer.clone());
         let machine = AgentSession::new(id, 0, signing::START);
         let mut agent = AgentState::new(machine, host, key.clone(), self.token.cluster, CPUS, offers.subscribe());
         let (orders, mut order) = watch::channel(Order::Run);
         loop {
-            if let Ok(connection) = agent.while_offline(fleet.connect(&key, ALPN_AGENT, self.any_hub())).await {
+            if let Ok(connection) = agent.while_offline(fleet.connect(&key, ALPN_AGENT, any_hub(&self.token))).await {
                 let end = tokio::select! { biased;
                     end = session::run(&connection, &mut agent, &mut order) => end,
                     () = self.inflict(faults, id, &connection, &orders) => return Ok(()),
@@ -147,32 +147,30 @@ impl Arrivals {
         }
         std::future::pending().await
     }
+}
 
-    async fn enrol(&self, fleet: &Fleet, key: &Identity) -> Result<AgentId> {
-        loop {
-            match self.request_enrolment(fleet, key).await {
-                Some(HubToAgent::Enrolled(enrolled)) => return Ok(enrolled.agent),
-                Some(HubToAgent::EnrolRejected(EnrolRejection::Unavailable)) | None => pause().await,
-                Some(other) => bail!("the hub did not enrol an agent: {other:?}"),
-            }
+/// Enrols an agent with this key, and keeps trying while the hub is unavailable.
+pub async fn enrol(fleet: &Fleet, key: &Identity, token: &Token) -> Result<AgentId> {
+    loop {
+        match request_enrolment(fleet, key, token).await {
+            Some(HubToAgent::Enrolled(enrolled)) => return Ok(enrolled.agent),
+            Some(HubToAgent::EnrolRejected(EnrolRejection::Unavailable)) | None => pause().await,
+            Some(other) => bail!("the hub did not enrol an agent: {other:?}"),
         }
     }
+}
 
-    async fn request_enrolment(&self, fleet: &Fleet, key: &Identity) -> Option<HubToAgent> {
-        let connection = fleet.connect(key, ALPN_ENROL, self.any_hub()).await.ok()?;
-        let (mut request, mut response) = connection.open_bi().await.ok()?;
-        request
-            .write_all(&Greeting::of_agent().followed_by(&AgentToHub::Enrol { secret: self.token.secret }))
-            .await
-            .ok()?;
-        request.finish().ok()?;
-        let (message, _) = frame::decode(&response.read_to_end(FRAME_BYTES_MAX).await.ok()?).ok()??;
-        Some(message)
-    }
+async fn request_enrolment(fleet: &Fleet, key: &Identity, token: &Token) -> Option<HubToAgent> {
+    let connection = fleet.connect(key, ALPN_ENROL, any_hub(token)).await.ok()?;
+    let (mut request, mut response) = connection.open_bi().await.ok()?;
+    request.write_all(&Greeting::of_agent().followed_by(&AgentToHub::Enrol { secret: token.secret })).await.ok()?;
+    request.finish().ok()?;
+    let (message, _) = frame::decode(&response.read_to_end(FRAME_BYTES_MAX).await.ok()?).ok()??;
+    Some(message)
+}
 
-    fn any_hub(&self) -> &HubAddress {
-        &self.token.hubs[rand::random_range(0..self.token.hubs.len())]
-    }
+fn any_hub(token: &Token) -> &HubAddress {
+    &token.hubs[rand::random_range(0..token.hubs.len())]
 }
 
 fn now() -> Timestamp {
