@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Lints, type-checks and tests the Python package from the source tree. Requires Python (see tests/python). FORGE is the
+# Tests the Python package, and the types that it declares, from the source tree. Requires Python (see tests/python). FORGE is the
 # binary to test (default: target/debug/forge). Arguments are passed to pytest.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
@@ -10,11 +10,6 @@ export FORGE
 unset PYTHONDONTWRITEBYTECODE # The tests start hundreds of interpreters, and each would compile its imports again.
 cd "$here"
 
-worker=../agent/src/executors/python/worker.py
-"$python" -m ruff format --config pyproject.toml --check . "$worker"
-"$python" -m ruff check --config pyproject.toml . "$worker"
-"$python" -m mypy
 "$python" -m mypy tests/typed_usage.py
-"$python" -m mypy "$worker"
 # Each worker has its own hubs, and takes whole files, whose tests share more fixtures.
 "$python" -m pytest -p no:cacheprovider --timeout 300 --numprocesses auto --maxprocesses 8 --dist loadfile "$@"

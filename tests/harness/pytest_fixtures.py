@@ -26,10 +26,11 @@ def pytest_configure() -> None:
 
 
 def pytest_sessionfinish(session: pytest.Session) -> None:
-    """With CI=true, a missing tool or package must not pass for a success."""
+    """With CI=true or FORGE_NO_SKIPS=1, a missing tool or package must not pass for a success."""
     reporter = session.config.pluginmanager.get_plugin("terminalreporter")
-    if os.environ.get("CI") == "true" and reporter and reporter.stats.get("skipped"):
-        reporter.write_line("\nFAIL cannot skip a test with CI=true")
+    forbids_skips = os.environ.get("CI") == "true" or os.environ.get("FORGE_NO_SKIPS") == "1"
+    if forbids_skips and reporter and reporter.stats.get("skipped"):
+        reporter.write_line("\nFAIL this run may not skip a test")
         session.exitstatus = pytest.ExitCode.TESTS_FAILED
 
 

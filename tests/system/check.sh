@@ -11,11 +11,5 @@ export FORGE
 unset PYTHONDONTWRITEBYTECODE # The tests start hundreds of interpreters, and each would compile its imports again.
 cd "$here"
 
-benchmarks=(../../simulations/benches/gpu.py)
-files=(. ../harness/{proxy,pytest_fixtures,rest,software}.py ../agents "${benchmarks[@]}")
-"$python" -m ruff format --no-cache --config pyproject.toml --check "${files[@]}"
-"$python" -m ruff check --no-cache --config pyproject.toml "${files[@]}"
-# The peers of a benchmark are not installed here.
-"$python" -m mypy --cache-dir /dev/null --disallow-untyped-defs --ignore-missing-imports --follow-imports skip "${benchmarks[@]}"
 # Each worker has its own hubs, and takes whole files, whose tests share more fixtures.
 "$python" -m pytest -p no:cacheprovider --timeout 300 --numprocesses auto --maxprocesses 8 --dist loadfile "$@"

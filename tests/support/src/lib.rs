@@ -17,10 +17,11 @@ pub fn is_full() -> bool {
 /// Reports that the current test, or a part of it, cannot run on this machine.
 ///
 /// # Panics
-/// If `CI=true`, where a missing tool must not pass for a success.
+/// If `CI=true` or `FORGE_NO_SKIPS=1`, where a missing tool must not pass for a success.
 #[track_caller]
 pub fn skip(reason: &str) {
-    assert!(std::env::var_os("CI").is_none_or(|value| value != "true"), "cannot skip a test with CI=true: {reason}");
+    let is_set = |name, value| std::env::var_os(name).is_some_and(|actual| actual == value);
+    assert!(!is_set("CI", "true") && !is_set("FORGE_NO_SKIPS", "1"), "this run may not skip a test: {reason}");
     skip_on_this_host(reason);
 }
 
