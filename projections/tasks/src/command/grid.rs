@@ -9,6 +9,7 @@ use super::folders::Folders;
 use super::manifest::InputFile;
 use super::needs::{self, NEEDS_BYTES_MAX, Need};
 use super::pattern::{OutputTemplate, check_globs};
+use super::shell::{self, Exposed};
 use super::spec::{Axis, Spec};
 use super::table::Table;
 use super::task_input::{TaskInput, TaskPath};
@@ -294,6 +295,9 @@ pub(super) fn check(
         return Err(faults.into_vec());
     }
     check_command(spec, &grid, &mut faults);
+    for position in shell::script_positions(&spec.argv) {
+        checker.check_script(position, &mut faults);
+    }
     if let Err(fault) = spec.options.check_outside_volumes(
         files.iter().map(InputFile::path).chain(spec.all_outputs().chain(&spec.checkpoint).map(String::as_str)),
     ) {
@@ -503,6 +507,39 @@ impl Checker<'_> {
         }
         let means = groups.into_iter().flat_map(|(kib, rows)| core::iter::repeat_n((kib / rows) as u32, rows as usize));
         Some(Column::new(stride as u32, means))
+    }
+
+    /// Checks that the shell whose script is the argument at `position` would take every value in it for text.
+    fn check_script(&self, position: usize, faults: &mut Faults) -> Option<()> {
+        let script = Template::parse(&self.spec.argv[position], &self.grid.names).ok()?;
+        let placeholders = shell::exposed(&script);
+        let mut values = self.first_task();
+        for dimension in &self.grid.dimensions {
+            let own = Vec::from_iter(placeholders.iter().filter(|one| dimension.parameters.contains(&one.parameter)));
+            if own.is_empty() {
+                continue;
+            }
+            for row in dimension.representative_rows() {
+                self.poll(row, faults)?;
+                values.parameters.splice(dimension.parameters.clone(), dimension.row(row));
+                for Exposed { parameter, part, quoting } in &own {
+                    let Some(character) = quoting.interpreted(&part.render(&values)) else { continue };
+                    let name = &self.grid.names[*parameter];
+                    let detail = format!(
+                        "{}: the shell would interpret {character:?} in `{name}`, which is {:?}",
+                        dimension.place(row),
+                        excerpt(&values.parameters[*parameter])
+                    );
+                    let fix = format!(
+                        "pass the value as an argument, as in `sh -c 'cat \"$1\"' sh {{{name}}}`; if it is meant as \
+                         code, write `eval \"$1\"`"
+                    );
+                    faults.add(format!("/spec/argv/{position}"), FailureCode::OutOfRange, detail, &fix);
+                    return None;
+                }
+            }
+        }
+        Some(())
     }
 
     fn first_task(&self) -> Values {

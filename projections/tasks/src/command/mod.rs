@@ -24,6 +24,7 @@ mod pattern;
 mod plan;
 mod program;
 pub mod result;
+mod shell;
 pub mod software;
 mod spec;
 mod stored;
