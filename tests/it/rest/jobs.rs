@@ -38,6 +38,17 @@ async fn planning_commits_nothing_and_a_changed_plan_is_rejected() {
     assert_eq!(changed.clone().is(409).problem(), "plan_changed");
     assert_eq!((&changed.json()["actual"], &changed.json()["expected"]), (&plan["digest"], &json!("blake3:0000")));
     body["expect_plan"] = plan["digest"].clone();
+    for (pointer, value) in [("/spec/params/strike", json!(90)), ("/spec/seed", json!(12_345))] {
+        let mut other = body.clone();
+        let (object, name) = pointer.rsplit_once('/').expect("a pointer");
+        other.pointer_mut(object).expect("the job has this object")[name] = value;
+        assert_eq!(client.post("/v1/jobs", other).await.is(409).problem(), "plan_changed", "{pointer}");
+    }
+    for (name, value) in [("verify", json!({"mode": "none"})), ("limits", json!({"max_credits": "5"}))] {
+        let mut other = body.clone();
+        other[name] = value;
+        assert_eq!(client.post("/v1/jobs", other).await.is(409).problem(), "plan_changed", "{name}");
+    }
     client.post("/v1/jobs", body).await.is(201);
 }
 
@@ -58,6 +69,7 @@ async fn multi_stage_progress_is_monotonic_and_the_plan_digest_is_stable() {
     let job = Job::submit(&client, body).await;
     let mut highest = 0;
     let mut seen = Vec::new();
+    let mut digests = std::collections::BTreeSet::new();
     until_true("the job finishes", async || {
         let shown = client.get(&format!("/v1/jobs/{}", job.id)).await.is(200).json();
         let listed = client.get("/v1/jobs").await.is(200).json()["data"][0].clone();
@@ -65,13 +77,14 @@ async fn multi_stage_progress_is_monotonic_and_the_plan_digest_is_stable() {
             let percent = job["progress"]["percent"].as_u64().expect("a number");
             assert!(percent >= highest, "{percent} after {highest}");
             assert_eq!(percent == 100, job["state"] == "succeeded", "{job}");
-            assert!(job["plan_digest"].is_null() || job["plan_digest"] == plan["digest"], "{job}");
+            digests.extend(job["plan_digest"].as_str().map(String::from));
             highest = percent;
             seen.push(percent);
         }
         highest == 100
     })
     .await;
+    assert_eq!(digests.len(), 1, "{digests:?}");
     assert!(seen.iter().any(|percent| (1..100).contains(percent)), "{seen:?}");
 }
 

@@ -60,8 +60,8 @@ pub struct Submit {
     pub shard_cells: Option<u64>,
     /// Submit only if the plan's digest starts with this prefix (at least 4 hex digits)
     ///
-    /// The plan is how the hub splits the job into shards. --dry-run shows its digest, so this option ensures that the
-    /// job is the one that you previewed.
+    /// --dry-run shows that digest. It covers the whole request and how the hub splits the job into shards, so this
+    /// option ensures that the job is the one that you previewed.
     #[arg(long, value_name = "DIGEST")]
     pub expect_plan: Option<String>,
     /// Show the job's shards, cost and duration, and submit nothing

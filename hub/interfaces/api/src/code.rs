@@ -119,7 +119,7 @@ codes! {
         "A request with this `Idempotency-Key` is still being processed, so its outcome is unknown. Retry with the same key after `Retry-After`."
         "a request with this Idempotency-Key is still in progress; try again";
     PlanChanged "plan_changed" 409 no "Plan changed"
-        "The hub would now split the job differently from the plan in `expect_plan`. The response includes both digests. Request a new plan and review it."
+        "The request differs from the one that gave the plan in `expect_plan`, or the hub would now split the job differently. The response includes both digests. Request a new plan and review it."
         "expected plan blake3:41c7…, but the plan is now blake3:90aa…";
     InvalidTransition "invalid_transition" 409 no "Invalid state transition"
         "The object's current state does not allow this operation. For example, a job that has succeeded can no longer be cancelled. `detail` names the state. Read the object again to see what has happened to it."

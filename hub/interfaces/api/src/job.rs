@@ -237,7 +237,7 @@ pub struct Job {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub advice: Vec<Suggestion>,
     pub credits: JobCredits,
-    /// Digest of the first stage's plan, as returned by `POST /v1/plans` and accepted by `expect_plan`.
+    /// Digest of the first stage's plan, as in the event `stage.planned`.
     pub plan_digest: Option<String>,
     pub result: Option<JobResult>,
     pub error: Option<JobError>,

@@ -117,7 +117,7 @@ pub struct RejectedAgent {
 /// Estimated size, cost and duration of a job.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Plan {
-    /// Digest of the first stage's plan. Pass it, or a prefix of it, as `expect_plan`.
+    /// Digest of the whole request and of the first stage's plan. Pass it, or a prefix of it, as `expect_plan`.
     pub digest: String,
     pub kind: String,
     pub shards: PlannedShards,

@@ -52,7 +52,7 @@ request! {
         priority: Option<u8> = with_default(Type::Integer(0..=9), PRIORITY_DEFAULT),
         /// Key-value pairs for filtering job lists.
         labels: Option<BTreeMap<String, String>> = optional(formats::labels(false)),
-        /// Reject the submission unless the plan's digest starts with this value.
+        /// Reject the submission unless the digest of the request and its plan starts with this value.
         expect_plan: Option<String> = optional(plan_prefix()),
         /// Wait for credits and eligible agents instead of failing.
         allow_wait: Option<bool> = with_default(Type::Boolean, false),

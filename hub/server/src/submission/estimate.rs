@@ -25,6 +25,20 @@ const OVERHEAD_MS: u64 = 500;
 /// Ratio of p95 to p50, which allows for slower machines and a few retries.
 const P95_FACTOR: u64 = 2;
 
+/// Returns the digest that `expect_plan` is compared with. It covers the plan and all that the client has asked for, but
+/// nothing that the node adds to a request.
+pub fn digest(fact: &JobSubmitted, plan: &FirstStage) -> Digest {
+    let mut request = fact.clone();
+    super::set_traceparent(&mut request, None);
+    if let Some(group) = &mut request.group {
+        group.owner = Default::default();
+    }
+    for dependency in &mut request.after {
+        dependency.is_met = false;
+    }
+    Digest::of(&forge_spec::encoding::encode(&(request, &plan.body)))
+}
+
 /// Estimates the duration and cost of a submission's first stage with the agents that are connected now.
 pub fn of(world: &World, validated: &Validated, plan: &FirstStage, sees_agents: bool) -> Plan {
     let fact = &validated.fact;
@@ -86,7 +100,7 @@ pub fn of(world: &World, validated: &Validated, plan: &FirstStage, sees_agents: 
     };
 
     Plan {
-        digest: Digest::of(&plan.body).to_string(),
+        digest: digest(fact, plan).to_string(),
         kind: fact.kind.clone(),
         shards: PlannedShards {
             count: plan.shard_count,

@@ -170,13 +170,15 @@ impl Submitter<'_> {
         Ok(validated)
     }
 
-    /// Checks that the digest of a job's plan starts with the `expected` hex digits.
+    /// Checks that the digest of a request and its plan starts with the `expected` hex digits.
     async fn check_plan(&self, validated: &Validated, expected: &str) -> Result<(), Problem> {
-        let digest = Digest::of(&inputs::preview_plan(self.requester, validated).await?.body);
+        let digest = estimate::digest(&validated.fact, &inputs::preview_plan(self.requester, validated).await?);
         if digest.hex().starts_with(expected) {
             return Ok(());
         }
-        let detail = format!("expected plan blake3:{expected}, but the plan is now {digest}");
+        let detail = format!(
+            "expected plan blake3:{expected}, but the request or its shards have changed, and the plan is now {digest}"
+        );
         let problem = Problem::new(Code::PlanChanged, detail);
         Err(problem.with("expected", format!("blake3:{expected}")).with("actual", digest.to_string()))
     }

@@ -54,7 +54,7 @@ pub async fn submit(request: ApiRequest, body: Body) -> ApiResult {
 /// Estimates a job's size, cost and duration without submitting it.
 ///
 /// It takes the same body as `POST /v1/jobs`, and rejects it for the same mistakes. To be sure that a later submission
-/// has the same shards, pass the plan's `digest` as `expect_plan`.
+/// has the same request and shards, pass the plan's `digest` as `expect_plan`.
 #[utoipa::path(post, path = "/v1/plans", operation_id = "planJob", tag = "jobs", request_body = JobRequest,
     responses((status = 200, body = Plan)), security(("key" = ["plan-jobs"])))]
 pub async fn plan(request: ApiRequest, body: Body) -> ApiResult {
