@@ -2,7 +2,7 @@
 
 use crate::arguments::time::time;
 use crate::session::{Session, ids};
-use crate::terminal::fail::CommandResult;
+use crate::terminal::fail::{CommandResult, Failure};
 use crate::terminal::output::{self, Column, Format, column, field};
 use clap::{Args, ValueEnum};
 use forge_api::agent::Provider;
@@ -12,25 +12,45 @@ use forge_api::text::{read_signed_credits, signed_credits};
 use forge_client::{Body, path};
 use forge_event::Timestamp;
 
-const DAY_MS: u64 = 86_400_000;
+const DAY_S: u64 = 86_400;
+const DAY_MS: u64 = 1000 * DAY_S;
 /// Maximum number of held amounts (earnings that are not payable yet) that are shown below a provider's earnings.
 const HELD_ROWS_MAX: usize = 50;
 
 #[derive(Args)]
 struct Period {
-    /// Only the days from this timestamp, date or duration ago, e.g. 2026-12-01 or 30d
-    #[arg(long, value_name = "TIME", value_parser = time)]
+    /// Only from this date or number of days ago (UTC), e.g. 2026-12-01 or 30d; a list of jobs also takes a timestamp
+    #[arg(long, value_name = "TIME", value_parser = bound)]
     since: Option<Timestamp>,
-    /// Only the days before this timestamp, date or duration ago
-    #[arg(long, value_name = "TIME", value_parser = time)]
+    /// Only before this date or number of days ago
+    #[arg(long, value_name = "TIME", value_parser = bound)]
     until: Option<Timestamp>,
 }
 
+/// Parses a [`time`], except that whole days ago, such as `30d`, mean the start of that day.
+fn bound(text: &str) -> Result<Timestamp, String> {
+    let Timestamp(ms) = time(text)?;
+    // A month or a year is not a whole number of days, but is meant as one.
+    let is_days_ago = humantime::parse_duration(text)
+        .is_ok_and(|ago| ago.as_secs().is_multiple_of(DAY_S) || ago.as_secs() >= 30 * DAY_S);
+    Ok(Timestamp(if is_days_ago { ms - ms % DAY_MS } else { ms }))
+}
+
 impl Period {
-    /// Returns query parameters with these names for the two bounds. The totals are daily, so each is a midnight.
+    /// Returns query parameters with these names for the two bounds.
     fn query(&self, from: &'static str, to: &'static str) -> Vec<(&'static str, Option<String>)> {
-        let midnight = |time: Timestamp| Timestamp(time.0 - time.0 % DAY_MS).to_string();
-        vec![(from, self.since.map(midnight)), (to, self.until.map(midnight))]
+        vec![(from, self.since.map(|time| time.to_string())), (to, self.until.map(|time| time.to_string()))]
+    }
+
+    /// Returns the query parameters for daily totals, or fails if a bound is within a day.
+    fn daily_query(&self) -> Result<Vec<(&'static str, Option<String>)>, Failure> {
+        if let Some(time) = self.since.into_iter().chain(self.until).find(|time| !time.0.is_multiple_of(DAY_MS)) {
+            let failure = Failure::usage(format!("these totals are for whole days in UTC, but {time} is within a day"));
+            return Err(failure.with_fix(
+                "give a date; for a time of day, use `forge ledger spending --by job` or `forge ledger statement`",
+            ));
+        }
+        Ok(self.query("from", "to"))
     }
 }
 
@@ -112,7 +132,7 @@ pub async fn spending(session: &Session, Spending { by, period }: Spending) -> C
         Grouping::User => ("user", "USER"),
         Grouping::Job => return spending_by_job(session, &period).await,
     };
-    let mut query = period.query("from", "to");
+    let mut query = period.daily_query()?;
     query.push(("by", Some(by.into())));
     let page = session.client.list::<books::Spending>(&path("/v1/ledger/spending", &query), usize::MAX).await?;
     let columns: &[Column<books::Spending>] = &[
@@ -158,7 +178,7 @@ pub async fn earnings(session: &Session, Earnings { provider, held, period }: Ea
         return Ok(0);
     }
 
-    let earnings_path = path(&format!("{provider_path}/earnings"), &period.query("from", "to"));
+    let earnings_path = path(&format!("{provider_path}/earnings"), &period.daily_query()?);
     session.print_list(&earnings_path, usize::MAX, EARNINGS).await?;
     if !format.is_table() {
         return Ok(0);
@@ -174,4 +194,28 @@ pub async fn earnings(session: &Session, Earnings { provider, held, period }: Ea
     output::out("\n");
     output::object(format, &client.get::<Body<Provider>>(&provider_path).await?, TOTALS);
     Ok(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn since(text: &str) -> Period {
+        Period { since: Some(bound(text).expect("a valid time")), until: None }
+    }
+
+    #[test]
+    fn time_of_day_is_kept_or_refused_but_never_cut_off() {
+        let period = since("2026-12-01T08:30:00Z");
+        let sent = period.query("after", "before")[0].1.clone().expect("the period has a start");
+        assert!(sent.starts_with("2026-12-01T08:30:00"), "{sent}");
+        assert!(period.daily_query().is_err());
+    }
+
+    #[test]
+    fn dates_and_days_ago_start_at_midnight() {
+        for text in ["2026-12-01", "2026-12-01T00:00:00Z", "yesterday", "30d", "2w", "1month"] {
+            assert!(since(text).daily_query().is_ok(), "{text}");
+        }
+    }
 }
