@@ -256,6 +256,10 @@ pub fn check_verifiable(world: &World, e: &JobSubmitted, adapters: &dyn Adapters
             return Ok(());
         }
     }
+    // If no agent could run the job even without verification, another provider is not what it lacks.
+    if providers.is_empty() {
+        check_schedulable(world, &demand, e.allow_wait)?;
+    }
     // A new team hub has one provider. The modes that ask for no particular number of providers let its agents check
     // each other, and `redundant` at 100% is the one that still checks every result.
     let fix = if providers.len() == 1 {
