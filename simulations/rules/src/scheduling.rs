@@ -116,9 +116,12 @@ impl Cluster {
         ids
     }
 
-    /// Adds an agent on probation with a provider of its own, which may compute on a GPU.
-    pub fn add_independent_agent(&mut self, speed: Speed, uses_gpu: bool) -> AgentId {
-        let provider = self.hub.provider(&format!("provider {}", self.workers.len()));
+    pub fn add_provider(&mut self) -> ProviderId {
+        self.hub.provider(&format!("provider {}", self.hub.world.head.events))
+    }
+
+    /// Adds an agent on probation, which may compute on a GPU.
+    pub fn add_agent_of(&mut self, provider: ProviderId, speed: Speed, uses_gpu: bool) -> AgentId {
         let agent = self.hub.enrol(provider, false);
         let mut offer = capabilities();
         if uses_gpu {

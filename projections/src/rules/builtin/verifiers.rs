@@ -3,6 +3,11 @@
 //! The choice is random. If it went to whichever agent is free first, a dishonest agent's idle accomplices would get
 //! most of its checks.
 //!
+//! GPUs are preferred, but any agent can claim to have one. The CPUs beside them hold long shards and seldom have room,
+//! so two accomplices that claim GPUs would get all of each other's checks. To prevent that, one check of each such job
+//! may be *queued* for an anchor or another provider's CPU. The job's other checks do not wait for it, and whenever it
+//! has been assigned, another takes its place.
+//!
 //! An *anchor* is an agent that the operator trusts. An agent is *independent* of another if it is an anchor or belongs
 //! to another provider, and *suspect* if it is quarantined or removed. A *required* check is one that the job waits
 //! for, and in which only an anchor or another provider can confirm the result. A check is *disputed* once an answer
@@ -63,6 +68,8 @@ enum VerifierSearch {
     Free(AgentId),
     /// An agent may be able to take the check later.
     Busy,
+    /// The check waits for a slow agent, and the job's other checks go ahead.
+    Queued,
     /// No connected agent can ever take the check.
     None,
 }
@@ -97,6 +104,7 @@ pub fn assign_spot_checks(d: &mut Decider<'_>, is_wanted: impl Fn(JobId) -> bool
         d.world.verification.spot_checks().ready(d.world.elapsed(), count, random)
     });
     let mut jobs_with_busy_verifiers = BTreeSet::new();
+    let mut jobs_with_queued_check = BTreeSet::new();
     // Assignments are collected here, so that several can share an event.
     let mut pending = Pending::default();
     for &(job, shard) in ready.iter().filter(|(job, _)| is_wanted(*job)) {
@@ -116,7 +124,12 @@ pub fn assign_spot_checks(d: &mut Decider<'_>, is_wanted: impl Fn(JobId) -> bool
         let attempt = if check.unanswered() < unanswered_max { check.attempt.checked_add(1) } else { None };
 
         let mut eligibility = Eligibility::of(&d.world, &check);
+        eligibility.may_queue = !jobs_with_queued_check.contains(&job);
         match attempt.map(|attempt| (attempt, choose(d, &mut eligibility, &pending))) {
+            Some((_, VerifierSearch::Queued)) => {
+                jobs_with_queued_check.insert(job);
+                continue;
+            }
             Some((_, VerifierSearch::Busy)) => {
                 jobs_with_busy_verifiers.insert(job);
                 // Keep an agent free for the check, so that other work cannot starve it.
@@ -170,12 +183,14 @@ pub(in crate::rules) struct Eligibility<'w> {
     /// Whether to skip quarantined agents, and providers that have already been asked to do this spot check. Either
     /// could use up the check's limited attempts by never answering.
     wants_fresh: bool,
+    /// Whether none of the job's other checks is queued.
+    may_queue: bool,
 }
 
 impl<'w> Eligibility<'w> {
     pub fn of(world: &'w World, check: &'w SpotCheck) -> Self {
         let demand = demand_of_check(world, check.result.lease.job, check.result.lease.shard);
-        Eligibility { world, check, demand, wants_fresh: false }
+        Eligibility { world, check, demand, wants_fresh: false, may_queue: false }
     }
 
     /// Returns whether an agent may carry out the spot check. Its free capacity is not considered.
@@ -191,7 +206,7 @@ impl<'w> Eligibility<'w> {
 
     /// Like [`Eligibility::allows`], but ignores whether the agent is offline or draining.
     fn allows_once_connected(&self, id: AgentId) -> bool {
-        let Eligibility { world, check, demand, wants_fresh } = self;
+        let Eligibility { world, check, demand, wants_fresh, .. } = self;
         if check.is_required {
             // A required check may go to a quarantined agent, or to the same provider again, if there is no fresh
             // agent. A lease limit of 0 means that the agent is suspended or removed.
@@ -257,7 +272,8 @@ fn choose(d: &Decider<'_>, eligibility: &mut Eligibility<'_>, pending: &Pending)
     // Prefer an agent that is independent of those already asked, and then accept any whose vote counts.
     for wants_fresh in [true, false] {
         eligibility.wants_fresh = wants_fresh;
-        if let found @ (VerifierSearch::Free(_) | VerifierSearch::Busy) = find(d, eligibility, pending) {
+        let found = find(d, eligibility, pending);
+        if !matches!(found, VerifierSearch::None) {
             return found;
         }
     }
@@ -292,9 +308,16 @@ fn find(d: &Decider<'_>, eligibility: &Eligibility<'_>, pending: &Pending) -> Ve
             && !world.scheduler.is_building(*id, job)
             && usable_count(d, *id, demand, None) > pending.counts.get(id).copied().unwrap_or(0)
     };
+    let shard = check.result.lease.shard;
+    let gpu_demand = gpu_demand(d, (job, shard), demand);
+    let may_queue = eligibility.may_queue && gpu_demand.is_some();
+    // An agent that is busy with this job has room again after one shard, whereas other work may take hours.
+    let soon_has_room = |is_wanted: &dyn Fn(&AgentId) -> bool| {
+        world.scheduler.leases().of_job(job).any(|(id, _)| is_wanted(&id) && is_eligible(&id))
+    };
 
-    // Prefer an anchor for a check that was marked for one, is disputed or has gone unanswered. Only a dispute waits
-    // for an anchor that is busy.
+    // Prefer an anchor for a check that was marked for one, is disputed or has gone unanswered. Only a dispute or a
+    // queued check waits for an anchor that is busy.
     if check.by_anchor || check.is_disputed() || check.unanswered() > 0 {
         let anchors = world.agents.anchors().filter(is_eligible);
         if let Some(anchor) = anchors.filter(has_room).min_by_key(|id| (check.asked.contains(id), load(id))) {
@@ -303,33 +326,43 @@ fn find(d: &Decider<'_>, eligibility: &Eligibility<'_>, pending: &Pending) -> Ve
         if eligibility.awaits_anchor() {
             return VerifierSearch::Busy;
         }
+        if may_queue && soon_has_room(&|id| world.agents[*id].anchor) {
+            return VerifierSearch::Queued;
+        }
     }
 
     // Try a random sample of the agents first, and fall back on the scheduler's best. The seed changes each time that
     // an agent is asked, but not from batch to batch.
     let seed = u64::from(check.seed) << 8 | check.asked.len() as u64;
     let seen_max = world.scheduler.search_limit(AGENTS_SEEN_MAX);
-    let sample =
-        || world.agents.connected_from_random(Random(seed)).take(seen_max).filter(|id| has_room(id) && is_eligible(id));
-    let shard = check.result.lease.shard;
+    let drawn = || world.agents.connected_from_random(Random(seed)).take(seen_max);
+    let sample = || drawn().filter(|id| has_room(id) && is_eligible(id));
     let best = |demand: &Demand, is_wanted: &dyn Fn(&AgentId) -> bool| {
         let suits = |id| is_wanted(&id) && is_eligible(&id) && has_room(&id);
         world.scheduler.best_agent((job, &world.jobs[job], shard), demand, suits, |_, _| ())
     };
-    // Any agent can claim to have a GPU. The checks that were marked for an anchor ignore that claim, so that two
-    // accomplices cannot get all of each other's checks.
-    let gpu_demand = if check.by_anchor { None } else { gpu_demand(d, (job, shard), demand) };
     let on_gpu = |is_wanted: &dyn Fn(&AgentId) -> bool| {
-        let gpu_demand = gpu_demand.as_ref()?;
+        // A check that was marked for an anchor ignores the claim to have a GPU, even if there is no anchor.
+        let gpu_demand = gpu_demand.as_ref().filter(|_| !check.by_anchor)?;
         let has_gpu = |id: &AgentId| fleet.has_free_gpu(*id) && is_wanted(id);
         if let Some(agent) = sample().find(has_gpu).or_else(|| best(gpu_demand, &has_gpu)) {
             return Some(VerifierSearch::Free(agent));
         }
-        // A GPU that is busy with this job has room again long before a CPU would have finished.
-        let mut holders = world.scheduler.leases().of_job(job).map(|(holder, _)| holder);
-        if holders.any(|id| has_gpu(&id) && is_eligible(&id)) { Some(VerifierSearch::Busy) } else { None }
+        if soon_has_room(&has_gpu) { Some(VerifierSearch::Busy) } else { None }
+    };
+    // If the draw would have chosen a CPU that has no room, the check is queued for any CPU.
+    let on_cpu = || {
+        let is_cpu = |id: &AgentId| is_new_provider(id) && !fleet.has_free_gpu(*id);
+        if !may_queue || !is_cpu(&drawn().find(|id| is_new_provider(id) && is_eligible(id))?) {
+            return None;
+        }
+        if let Some(agent) = sample().find(is_cpu) {
+            return Some(VerifierSearch::Free(agent));
+        }
+        if soon_has_room(&is_cpu) { Some(VerifierSearch::Queued) } else { None }
     };
     let found = on_gpu(&is_new_provider)
+        .or_else(on_cpu)
         .or_else(|| sample().find(is_new_provider).map(VerifierSearch::Free))
         .or_else(|| on_gpu(&|_| true))
         .or_else(|| sample().next().or_else(|| best(demand, &|_| true)).map(VerifierSearch::Free));

@@ -1,6 +1,6 @@
 //! Fair sharing, stragglers and agent churn, in simulated time.
 
-use forge_event::DurationMs;
+use forge_event::{AgentId, DurationMs};
 use forge_rule_simulations::scheduling::{Cluster, Speed, optimal_makespan_ms};
 
 const FAST: Speed = Speed::ShardMs(1_000);
@@ -113,19 +113,28 @@ fn people_get_equal_shares_in_every_minute_while_agents_come_and_go() {
     }
 }
 
+const GPU: Speed = Speed::ShardMs(200);
+const CPU: Speed = Speed::ShardMs(20_000);
+
+fn add_independent_agent(cluster: &mut Cluster, speed: Speed, uses_gpu: bool) -> AgentId {
+    let provider = cluster.add_provider();
+    cluster.add_agent_of(provider, speed, uses_gpu)
+}
+
+fn checks_on(cluster: &Cluster, agents: &[AgentId]) -> u64 {
+    agents.iter().filter_map(|agent| cluster.checks.get(agent)).sum()
+}
+
 #[test]
 fn gpus_do_most_spot_checks_and_cpus_barely_delay_them() {
-    const GPU: Speed = Speed::ShardMs(200);
-    const CPU: Speed = Speed::ShardMs(20_000);
     for seed in 0..4 {
         let mut cluster = Cluster::new(seed);
-        let gpus = [(); 2].map(|()| cluster.add_independent_agent(GPU, true));
-        let cpus = [(); 8].map(|()| cluster.add_independent_agent(CPU, false));
+        let gpus = [(); 2].map(|()| add_independent_agent(&mut cluster, GPU, true));
+        let cpus = [(); 8].map(|()| add_independent_agent(&mut cluster, CPU, false));
         let job = cluster.submit_checked(1_500, 20);
         cluster.run();
 
-        let checks_on = |agents: &[_]| agents.iter().filter_map(|agent| cluster.checks.get(agent)).sum::<u64>();
-        let [on_gpus, on_cpus] = [checks_on(&gpus), checks_on(&cpus)];
+        let [on_gpus, on_cpus] = [checks_on(&cluster, &gpus), checks_on(&cluster, &cpus)];
         let took_ms = cluster.jobs[&job].took_ms();
         let gpus_alone_ms = optimal_makespan_ms(&[GPU; 2], 1_500 + on_gpus + on_cpus);
         println!("{took_ms} ms, against {gpus_alone_ms} ms; {on_gpus} checks on GPUs and {on_cpus} on CPUs");
@@ -134,5 +143,26 @@ fn gpus_do_most_spot_checks_and_cpus_barely_delay_them() {
         assert!(on_cpus > 0 && on_gpus >= 3 * on_cpus, "{on_gpus} checks on GPUs, {on_cpus} on CPUs");
         // Results wait for the next tick, which costs these GPUs an eighth. The last check on a CPU takes up to 24 s.
         assert!(took_ms <= gpus_alone_ms * 9 / 8 + 30_000, "{took_ms} ms, against {gpus_alone_ms} ms");
+    }
+}
+
+#[test]
+fn provider_that_claims_gpus_is_still_checked_by_busy_cpus() {
+    for (seed, has_anchor) in [(0, false), (1, false), (2, true), (3, true)] {
+        let mut cluster = Cluster::new(seed);
+        let provider = cluster.add_provider();
+        for _ in 0..2 {
+            cluster.add_agent_of(provider, GPU, true);
+        }
+        let cpus =
+            if has_anchor { cluster.add_agents(1, CPU) } else { vec![add_independent_agent(&mut cluster, CPU, false)] };
+        let job = cluster.submit_checked(1_500, 20);
+        cluster.run();
+
+        // The job gives the CPU time for about eight shards.
+        let took_ms = cluster.jobs[&job].took_ms();
+        println!("{took_ms} ms, {} checks on the CPU", checks_on(&cluster, &cpus));
+        assert!(checks_on(&cluster, &cpus) >= 5, "{:?}", cluster.checks);
+        assert!(took_ms <= 240_000, "{took_ms} ms");
     }
 }
