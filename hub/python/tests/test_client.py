@@ -57,6 +57,15 @@ def test_arguments_override_the_environment_which_overrides_the_file(
         forge_hub.Client(context="c")
 
 
+def test_current_context_that_does_not_exist_is_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "contexts.toml").write_text('current = "prod"\n[contexts.production]\nurls = ["https://hub"]\n')
+    monkeypatch.setenv("FORGE_CONFIG_DIR", str(tmp_path))
+    monkeypatch.setenv("FORGE_URL", "")
+    with pytest.raises(forge_hub.NotFoundError, match="context `prod` not found"):
+        forge_hub.Client()
+    assert _context.resolve("https://other", None, None, None).urls == ("https://other",)
+
+
 def test_every_documented_option_is_converted() -> None:
     assert forge_hub.TaskOptions.__optional_keys__ == _options.OPTIONS - _options.SETTINGS | {
         "in_place",

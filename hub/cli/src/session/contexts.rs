@@ -189,9 +189,7 @@ pub fn resolve(global: &Global) -> Result<(String, Context), Failure> {
     let (name, mut context) = match global.context.as_ref().or(contexts.current.as_ref()) {
         Some(name) => match contexts.contexts.get(name) {
             Some(context) => (name.clone(), context.clone()),
-            // A missing context is tolerated if `--url` is given, or if the name is only the file's `current`, which a
-            // manual edit can leave stale.
-            None if global.context.is_none() || !global.url.is_empty() => (name.clone(), Context::default()),
+            None if !global.url.is_empty() => (name.clone(), Context::default()),
             // This always fails, with an error that lists the available contexts.
             None => (name.clone(), contexts.named(name)?.clone()),
         },

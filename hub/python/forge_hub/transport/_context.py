@@ -39,7 +39,7 @@ def resolve(
     """
     if name is None:
         url, key, ca = url or _variable("FORGE_URL"), key or _variable("FORGE_KEY"), ca or _variable("FORGE_CA")
-    saved = _saved(name or _variable("FORGE_CONTEXT"))
+    saved = _saved(name or _variable("FORGE_CONTEXT"), has_url=bool(url))
     known = [*saved.get("urls", ()), *saved.get("discovered", ())]
     urls = url.split(",") if isinstance(url, str) else url or known
     urls = [each.strip().rstrip("/") for each in urls if each.strip()] or [DEFAULT_URL]
@@ -56,7 +56,7 @@ def _variable(name: str) -> str | None:
     return os.environ.get(name, "").strip() or None
 
 
-def _saved(name: str | None) -> dict[str, Any]:
+def _saved(name: str | None, has_url: bool) -> dict[str, Any]:
     """Return the named context of the CLI's file, or else its current one, which is empty if there is none."""
     folder = _variable("FORGE_CONFIG_DIR") or Path(_variable("XDG_CONFIG_HOME") or "~/.config", "forge")
     path = Path(os.path.expanduser(folder), "contexts.toml")
@@ -69,6 +69,9 @@ def _saved(name: str | None) -> dict[str, Any]:
     except tomllib.TOMLDecodeError as error:
         raise InvalidRequestError(f"{path}: {error}") from None
     contexts: dict[str, dict[str, Any]] = file.get("contexts", {})
+    # Without a URL, a current context that does not exist would lead to whichever hub is at the default address.
+    if name is None and not has_url:
+        name = file.get("current")
     if name is not None and name not in contexts:
         fix = f"available contexts: {', '.join(contexts)}" if contexts else "pass `url=` and `key=` instead"
         raise NotFoundError(f"context `{name}` not found", "not_found", [fix])
