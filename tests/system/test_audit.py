@@ -192,6 +192,19 @@ def test_follower_misses_nothing_while_it_and_the_leader_are_killed():
         assert list(Path().glob("failed-*"))
 
 
+def test_follower_refuses_the_cursor_of_another_cluster():
+    with Cluster() as first:
+        first.start(1)
+        follow(first, "all", "forge audit follow --cursor all.cursor -- true")
+    saved = lines("all.cursor")
+    with Cluster() as second:
+        second.start(1)
+        issue_credits(second, 30)
+        done = second.run(["forge", "audit", "follow", "--cursor", Path("all.cursor").resolve(), "--", "cat"])
+    assert (done.returncode, done.stdout, lines("all.cursor")) == (2, "", saved)
+    assert f"is a cursor of cluster {saved[1]}" in done.stderr
+
+
 def test_follower_reports_failures_and_pruned_events():
     with Cluster() as cluster:
         cluster.start(1, settings="[testing]\nsegment_events = 64\n")

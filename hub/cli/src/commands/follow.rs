@@ -1,7 +1,8 @@
 //! `forge audit follow`, which runs a command for each event, in order and at least once.
 //!
 //! A file holds the *cursor*: the index up to which all events have been handled. It moves past an event only after the
-//! command has succeeded, so a follower that is killed repeats at most that one event.
+//! command has succeeded, so a follower that is killed repeats at most that one event. An index means nothing in another
+//! cluster, so the file's second line has the cluster's ID.
 //!
 //! The follower asks for pages instead of keeping a stream open. A page says how far the hub has searched even if
 //! nothing matched, so the cursor keeps up with the log. Otherwise, the cursor of a follower of rare events would fall
@@ -11,10 +12,12 @@ use crate::session::Session;
 use crate::terminal::fail::{CommandResult, Failure, OTHER};
 use crate::terminal::output;
 use anyhow::Context as _;
+use forge_api::cluster::Version;
 use forge_api::event::LogEntry;
 use forge_api::page::{LIMIT_MAX, Page};
 use forge_api::{Code, Problem};
 use forge_client::{Body, Error, RetryPolicy, path};
+use forge_event::Digest;
 use std::ffi::OsString;
 use std::fs::{File, TryLockError};
 use std::os::unix::fs::FileExt;
@@ -60,6 +63,7 @@ pub async fn run(session: &Session, options: Follow) -> CommandResult {
     }
     session.client.set_retry_policy(RetryPolicy::Unlimited);
     let mut cursor = Cursor::open(&options.cursor)?;
+    check_cluster(session, &options, &mut cursor).await?;
     if cursor.index.is_none() {
         let start = match options.after_event {
             Some(index) => index,
@@ -70,7 +74,25 @@ pub async fn run(session: &Session, options: Follow) -> CommandResult {
     loop {
         catch_up(session, &options, &mut cursor).await?;
         sleep(POLL_INTERVAL).await;
+        check_cluster(session, &options, &mut cursor).await?;
     }
+}
+
+/// Checks that the cluster which answers is the cursor's. A cursor that names none belongs to that cluster from now on.
+async fn check_cluster(session: &Session, options: &Follow, cursor: &mut Cursor) -> Result<(), Failure> {
+    let Version { cluster, .. } = session.client.get("/version").await?;
+    // A node that has just joined has no log yet, and so does not know its cluster.
+    if cluster == Digest::default().hex() {
+        return Ok(());
+    }
+    let own = cursor.cluster.get_or_insert_with(|| cluster.clone());
+    if *own == cluster {
+        return Ok(());
+    }
+    let file = options.cursor.display();
+    let failure =
+        Failure::usage(format!("{file} is a cursor of cluster {own}, but the hub belongs to cluster {cluster}"));
+    Err(failure.with_fix("check the context, or give this cluster a cursor file of its own"))
 }
 
 /// Handles the events from the cursor to the end of the log, or else to the end of a gap in it.
@@ -147,6 +169,8 @@ struct Cursor {
     file: File,
     /// `None` while the file is empty.
     index: Option<u64>,
+    /// The ID of the cluster whose log the index refers to.
+    cluster: Option<String>,
 }
 
 impl Cursor {
@@ -162,11 +186,16 @@ impl Cursor {
         }
         let text = std::io::read_to_string(&file).with_context(|| format!("reading {name}"))?;
         if text.is_empty() {
-            return Ok(Cursor { file, index: None });
+            return Ok(Cursor { file, index: None, cluster: None });
         }
         let not_a_cursor =
-            |_| Failure::usage(format!("{name} is not a cursor file; it must contain only the index of an event"));
-        Ok(Cursor { index: Some(text.trim().parse().map_err(not_a_cursor)?), file })
+            || Failure::usage(format!("{name} is not a cursor file, which starts with the index of an event"));
+        let (index, cluster) = match Vec::from_iter(text.split_whitespace())[..] {
+            [index] => (index, None),
+            [index, cluster] => (index, Some(cluster.into())),
+            _ => return Err(not_a_cursor()),
+        };
+        Ok(Cursor { file, index: Some(index.parse().map_err(|_| not_a_cursor())?), cluster })
     }
 
     /// Saves `index`, unless the cursor is already past it.
@@ -176,7 +205,8 @@ impl Cursor {
         }
         // An index never has fewer digits than the one before, so one small write overwrites it completely, and a crash
         // leaves either the old or the new index.
-        self.file.write_all_at(format!("{index}\n").as_bytes(), 0).context("saving the cursor")?;
+        let text = format!("{index}\n{}\n", self.cluster.as_deref().unwrap_or_default());
+        self.file.write_all_at(text.as_bytes(), 0).context("saving the cursor")?;
         self.file.sync_data().context("saving the cursor")?;
         self.index = Some(index);
         Ok(())
