@@ -157,6 +157,30 @@ def test_disk_that_is_mounted_late_is_used(cluster: Declared) -> None:
     cluster.wait_for_members("n1", "n2", "n3")
 
 
+def test_nodes_that_have_each_founded_a_cluster_object(cluster: Declared) -> None:
+    names = cluster.names
+    cluster.forge(f"hub secrets secrets --nodes {names}")
+    for node, name in zip(NODES, names.split(","), strict=True):
+        cluster.names = name
+        cluster.launch(node)
+        cluster.wait_for_log(node, "cluster formed")
+        cluster.kill(node)
+
+    cluster.names = names
+    for node in NODES:
+        cluster.launch(node)
+    for node in NODES:
+        cluster.wait_for_log(node, "The declared nodes are not one cluster")
+    status = cluster.run([FORGE, "cluster", "status"])
+    assert status.returncode != 0 and "another cluster answers at" in status.stdout + status.stderr
+
+    for node in ("b", "c"):
+        cluster.wipe(node)
+    for node in ("b", "c"):
+        cluster.launch(node)
+    cluster.wait_for_members("n1", "n2", "n3")
+
+
 def test_secret_must_be_generated(cluster: Declared) -> None:
     start = [FORGE, "hub", "start", "--data", "a", "--nodes", cluster.names]
     assert "cannot be chosen by hand" in cluster.run(start, {"FORGE_CLUSTER_SECRET": "changeme"}).stderr

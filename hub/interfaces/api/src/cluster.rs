@@ -170,6 +170,10 @@ pub struct Cluster {
     #[serde(default)]
     #[schema(example = json!([["n2", "n3"]]))]
     pub broken_links: Vec<Vec<String>>,
+    /// The declared addresses at which a node of another cluster answers. Omitted if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(example = json!(["hub3.example.org:7402"]))]
+    pub other_clusters: Vec<String>,
     /// Whether a membership change is in progress.
     pub changing: bool,
     /// Whether the cluster has just been created from a declared list of nodes, and accepts no work until all of those
@@ -198,7 +202,7 @@ impl Cluster {
     /// Returns whether a node is not healthy or does not vote yet, a link is broken, or data is damaged or lost.
     pub fn is_degraded(&self) -> bool {
         let is_whole = self.members.iter().all(|member| member.voter && member.state == MemberState::Healthy);
-        !is_whole || !self.broken_links.is_empty() || self.damage.is_some()
+        !is_whole || !self.broken_links.is_empty() || !self.other_clusters.is_empty() || self.damage.is_some()
     }
 }
 

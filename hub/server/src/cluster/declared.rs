@@ -92,7 +92,7 @@ enum Wait {
 
 /// For each address in the configured list of nodes, that node's answer to whether it has data, or why it did not
 /// answer.
-type Answers = BTreeMap<String, Result<Presence, String>>;
+pub(super) type Answers = BTreeMap<String, Result<Presence, String>>;
 
 /// What a node without data does after asking all listed nodes: found the cluster, or join it through one of these
 /// addresses.
@@ -200,11 +200,11 @@ impl Newcomer<'_> {
     }
 
     async fn try_once(&self, is_joining: &AtomicBool) -> Result<Entry, Wait> {
-        let answers = self.ask_all().await;
+        let answers = ask_all(self.declaration, self.transport).await;
         let (address, step) = decide(self.declaration, self.public_key, &answers)?;
         match step {
             Step::Found => {
-                let is_confirmed = self.ask_all().await == answers;
+                let is_confirmed = ask_all(self.declaration, self.transport).await == answers;
                 if is_confirmed { Ok(Entry::Found { address }) } else { Err(Wait::Changed) }
             }
             Step::JoinThrough(members) => {
@@ -216,23 +216,6 @@ impl Newcomer<'_> {
                 Ok(Entry::Joined { address, welcome: joined? })
             }
         }
-    }
-
-    async fn ask_all(&self) -> Answers {
-        let pin = self.declaration.secret.identity().public_key();
-        let ask = async |address: &String| {
-            let answer = timeout(ANSWER_TIMEOUT, self.ask(address, pin)).await;
-            let answer = answer.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-            (address.clone(), answer.map_err(|error| describe_failure(&error)))
-        };
-        join_all(self.declaration.nodes.iter().map(ask)).await.into_iter().collect()
-    }
-
-    async fn ask(&self, address: &str, pin: PublicKey) -> io::Result<Presence> {
-        let mut link = self.transport.join(address, pin).await?;
-        link.send(Bytes::copy_from_slice(&self.declaration.secret.proof().0)).await?;
-        let frame = link.recv().await?.ok_or(io::ErrorKind::ConnectionReset)?;
-        super::decode_frame(&frame)
     }
 
     /// Asks each of `members` in turn to admit this node.
@@ -253,6 +236,23 @@ impl Newcomer<'_> {
         }
         Err(reason)
     }
+}
+
+/// Asks the node at each declared address whether it has data.
+pub(super) async fn ask_all(declaration: &Declaration, transport: &dyn JoinTransport) -> Answers {
+    let ask_in_time = async |address: &String| {
+        let answer = timeout(ANSWER_TIMEOUT, ask(declaration, transport, address)).await;
+        let answer = answer.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+        (address.clone(), answer.map_err(|error| describe_failure(&error)))
+    };
+    join_all(declaration.nodes.iter().map(ask_in_time)).await.into_iter().collect()
+}
+
+async fn ask(declaration: &Declaration, transport: &dyn JoinTransport, address: &str) -> io::Result<Presence> {
+    let mut link = transport.join(address, declaration.secret.identity().public_key()).await?;
+    link.send(Bytes::copy_from_slice(&declaration.secret.proof().0)).await?;
+    let frame = link.recv().await?.ok_or(io::ErrorKind::ConnectionReset)?;
+    super::decode_frame(&frame)
 }
 
 /// Says why a node has not answered. The text is meant to follow the node's address, as in `hub2 does not answer

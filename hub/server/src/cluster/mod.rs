@@ -13,6 +13,7 @@ pub mod peers;
 pub(crate) mod rebalance;
 pub(crate) mod removal;
 pub mod secret;
+pub(crate) mod split;
 mod storage_faults;
 pub mod topology;
 pub mod upgrade;

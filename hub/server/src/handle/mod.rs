@@ -8,12 +8,14 @@ mod progress;
 mod queues;
 mod rules_health;
 mod samples;
+mod split;
 
 pub use blob_health::{BlobHealth, DiskState, settled_voters};
 pub(crate) use queues::Forward;
 pub use queues::{CommandResult, Forwarder, LinkReply, ReplyTo, Request};
 pub use rules_health::{HaltFlag, rules_health};
 pub use samples::{SAMPLE_PAGE_MAX, SampleSource};
+pub(crate) use split::Split;
 
 use crate::clock::Clock;
 use crate::disks::Disks;
@@ -81,6 +83,7 @@ struct Inner {
     blob_health: watch::Sender<BlobHealth>,
     disks: Arc<Disks>,
     fitness: watch::Sender<Fitness>,
+    split: watch::Sender<Split>,
     unknown_keys: DefaultDirectRateLimiter,
 }
 
@@ -118,6 +121,7 @@ impl Hub {
             blob_health: watch::Sender::default(),
             disks,
             fitness: watch::Sender::default(),
+            split: watch::Sender::default(),
             unknown_keys,
         }))
     }
@@ -360,6 +364,15 @@ impl Hub {
     /// with which the cluster was to be founded have become voters.
     pub(crate) fn has_formed(&self) -> bool {
         self.read(|world| world.head.batches > 0 && !world.cluster.is_forming())
+    }
+
+    /// Returns the declared addresses that lead to other clusters.
+    pub(crate) fn split(&self) -> Split {
+        self.0.split.borrow().clone()
+    }
+
+    pub(crate) fn set_split(&self, split: Split) {
+        self.0.split.send_replace(split);
     }
 
     /// Returns whether this node is able to serve clients and agents, and if not, why.

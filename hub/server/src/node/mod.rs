@@ -228,6 +228,10 @@ impl Node {
         tasks.spawn(serve_links(blob_links, BLOB_LINKS_MAX, move |link| blobs::serve(blobs.clone(), link.link)));
         tasks.spawn(run_until(stop.clone(), job_records::run(hub.clone(), transport.clone())));
         spawn_maintenance(&services, dir, &stop, &mut tasks);
+        if let Some(declaration) = file.declaration.clone() {
+            let watch = crate::cluster::split::watch(hub.clone(), declaration, transport.clone());
+            tasks.spawn(run_until(listeners.clone(), watch));
+        }
         let join_server = JoinServer {
             peers: services.peers.clone(),
             transport: transport.clone(),

@@ -95,6 +95,7 @@ fn cluster(request: &ApiRequest, world: &World, health: &ClusterHealth<'_>) -> C
         incomplete: status.incomplete,
         storage_degraded: status.storage_degraded,
         rules: crate::handle::rules_health(world, hub.clock().now(), is_halted),
+        other_clusters: hub.split().addresses,
         warnings: warnings(&request.rest, world, health),
         damage: damage(&request.rest, world, status),
     }
@@ -102,7 +103,8 @@ fn cluster(request: &ApiRequest, world: &World, health: &ClusterHealth<'_>) -> C
 
 /// Returns the operator's warnings, such as outages, a filling disk or an unfinished upgrade.
 fn warnings(rest: &RestState, world: &World, health: &ClusterHealth<'_>) -> Vec<String> {
-    let mut warnings = health.warnings();
+    let mut warnings = Vec::from_iter(rest.hub.split().warning());
+    warnings.extend(health.warnings());
     if let Some(count) = world.cluster.awaited_voter_count() {
         warnings.push(format!(
             "The cluster is still forming, and accepts no work until all of its {count} nodes are voters"

@@ -30,7 +30,7 @@ pub async fn livez() -> Response {
 ///
 /// A node is ready if it can reach the leader and a majority of the voters, has caught up, can write to its disks, and
 /// is neither halted by a bug nor shutting down. If the cluster was started with a fixed list of nodes (a declared
-/// cluster), all of those nodes must also have joined.
+/// cluster), all of those nodes must also have joined, and fewer than half of them may belong to other clusters.
 ///
 /// Use it without `role` to decide which nodes a load balancer sends requests to. During a rolling restart, wait until
 /// the restarted node reports ready with `role=voter` before you stop the next node.
@@ -49,7 +49,7 @@ pub async fn readyz(State(rest): State<RestState>, parts: Parts) -> ApiResult {
     let has_room = !status.storage_degraded || hub.is_leader();
     let mut checks = vec![
         ("leader", leader.is_some()),
-        ("formed", hub.has_formed()),
+        ("formed", hub.has_formed() && !hub.split().is_outnumbered),
         ("majority", hub.fitness() != Fitness::CutOff),
         ("caught_up", behind < LAG_ENTRIES_MAX && !status.repairing),
         ("storage", has_room && hub.blob_health().error.is_none() && !hub.disks().slowest().hangs()),
