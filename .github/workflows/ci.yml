@@ -37,6 +37,7 @@ jobs:
         with:
           node-version: 26
       - run: apt-get update && apt-get install --yes procps python3-venv
+      - run: git config --global --add safe.directory "$PWD"
       - run: rustup component add clippy rustfmt
       - uses: Swatinem/rust-cache@v2
         with:
