@@ -116,6 +116,10 @@ impl Scanner {
                     characters.next();
                 }
                 (_, _, '`') | (Quoting::None, '<', '<') | (Quoting::None, '$', '\'') => self.is_lost = true,
+                // Each pattern of a `case` ends with a `)`, which must not be taken for the end of a `"$(`.
+                (Quoting::None, _, 'c') if self.open.len() > 1 && characters.as_str().starts_with("ase ") => {
+                    self.is_lost = true;
+                }
                 (Quoting::Double, '$', '(') | (Quoting::None, _, '(') => self.open.push(Quoting::None),
                 (Quoting::None, _, ')') => {
                     self.open.pop();
@@ -154,6 +158,7 @@ mod tests {
             ("cat '{f}'", &[single]),
             ("echo \"it's\" \\' {f}", unquoted),
             ("echo \"$(cat {f})\"", unquoted),
+            ("echo \"$(case x in x) cat {f};; esac)\"", unquoted),
             ("echo \"$(date) {f}\"", &[dollar, double]),
             ("# it's a comment\ncat {f}", unquoted),
             ("cat <<END\nit's {f}\nEND", unquoted),
