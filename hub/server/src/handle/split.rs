@@ -17,7 +17,7 @@ impl Split {
         }
         Some(format!(
             "The declared nodes are not one cluster, because another cluster answers at {}; choose the cluster to keep, \
-             and restart every other node with an empty data directory",
+             back up the others, and restart their nodes with empty data directories",
             self.addresses.join(" and ")
         ))
     }
