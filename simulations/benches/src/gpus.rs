@@ -42,7 +42,7 @@ pub struct GpuFleet {
     seconds: usize,
 }
 
-/// What all GPUs together have done.
+/// Counters that all emulated GPUs share.
 #[derive(Default)]
 struct Totals {
     joined_count: AtomicU64,

@@ -30,7 +30,7 @@ kernel void run(global ulong *output, global ulong2 *listed) {
     }
 }";
 
-/// What the driver has reported.
+/// An error message from the driver.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Error(pub String);
 

@@ -31,7 +31,7 @@ const PROGRAMS_MAX: usize = 256;
 #[derive(Clone, PartialEq, Debug)]
 pub struct Verdict {
     pub state: GpuUse,
-    /// What has gone wrong, if anything.
+    /// Details of why the GPU is not used. May be empty.
     pub detail: String,
     /// See [`gpu::Gpu::launch_cost_ns`].
     pub launch_cost_ns: u64,
