@@ -44,6 +44,7 @@ pub mod null;
 pub mod number;
 pub mod shard_results;
 pub mod shard_size;
+pub mod waivers;
 pub mod warnings;
 
 use alloc::vec::Vec;

@@ -8,6 +8,7 @@
 extern crate alloc;
 
 pub mod canonical;
+pub mod csv;
 pub mod encoding;
 pub mod extensible;
 pub mod faults;
