@@ -10,7 +10,7 @@ use crate::encoding::{from_bytes, to_bytes};
 use crate::files::Files;
 use crate::snapshot::{self, SnapshotFile};
 use forge_event::codec::{frame, unframe};
-use forge_event::{EventIndex, Head, Version};
+use forge_event::{EventIndex, Head, Version, imports_format};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -61,7 +61,7 @@ pub enum VersionError {
     #[error("the data directory needs release {found} or later, but this build is {own}; install {}", .found.release)]
     Newer { found: Version, own: Version },
     #[error(
-        "the data directory was written by release {found}, but this build is {own} and imports only the previous \
+        "the data directory was written by release {found}, but this build is {own} and cannot import that \
          cluster format; nothing was changed. Upgrade one cluster format at a time"
     )]
     TooOld { found: Version, own: Version },
@@ -103,7 +103,7 @@ pub fn check_version(files: &Arc<dyn Files>, format: u8) -> Result<Option<Versio
     match formats_ahead {
         None => Err(VersionError::Newer { found, own }),
         Some(0) => Ok(None),
-        Some(1) => {
+        Some(_) if imports_format(format, found.format) => {
             // The previous format can be imported only if its build marked the newest snapshot as the handover point.
             let marker: Option<Handover> = read_record(&**files, MARKER_FILE)?;
             let is_marked = marker.zip(newest).is_some_and(|(marker, newest)| marker.head == newest.head);

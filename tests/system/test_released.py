@@ -15,12 +15,11 @@ from cluster import FORGE, Cluster
 from released import ADDRESS, RELEASES, SWEEP, expectations, observe, running_agent, running_node, unpack
 
 import forge_hub
-from forge_hub.transport._version import CLUSTER_FORMAT
 
 #: The exit code of `forge audit verify` if it has found no fault, but some decisions need another release.
 PARTLY_VERIFIED = 10
 RECORDINGS = sorted(path.name for path in RELEASES.iterdir())
-IMPORTABLE = [name for name in RECORDINGS if expectations(name)["format"] >= CLUSTER_FORMAT - 1]
+IMPORTABLE = [name for name in RECORDINGS if expectations(name)["format"] >= 3]
 
 
 @pytest.fixture
@@ -70,7 +69,7 @@ def test_data_directory_keeps_its_contents_and_its_jobs_continue(site: Cluster, 
             assert hub.job(name).status()["progress"]["reused"] == 2
 
 
-@pytest.mark.parametrize("recording", ["0.3.0"])
+@pytest.mark.parametrize("recording", ["0.3.0", "0.3.0-to-0.4.0"])
 def test_spending_says_that_it_starts_at_the_upgrade(site: Cluster) -> None:
     with running_node(site, "n1"):
         everything = site.run([FORGE, "ledger", "spending"], check=True)

@@ -2,7 +2,7 @@
 # Checks out the last release of the previous cluster format, and prints its folder.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-commit=3455fbdd4 # 0.3.0
+commit=fb7383023 # 0.4.0
 folder=$(realpath -m "${CARGO_TARGET_DIR:-target}/previous/$commit")
 if [ ! -d "$folder" ]; then
     git cat-file -e "$commit" || { echo "fetch the full history, which has the previous release" >&2; exit 1; }

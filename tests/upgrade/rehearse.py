@@ -11,11 +11,11 @@ from pathlib import Path
 from cluster import wait_until
 from history import ANALYSIS, History
 from installation import NEW, OLD, InstalledCluster
-from mishaps import cancelled, straggler
+from mishaps import cancelled, check_blocked, straggler
 from pool import pool
 from scenario import run
 from traffic import TASK_OPTIONS, traffic, wait_for_calls
-from unfinished import half_finished_jobs
+from unfinished import CHANGED_KINDS, half_finished_jobs, job_of_changed_kind
 
 #: The exit code of `forge audit verify` if it has found no fault, but needs another release for some events.
 PARTLY_VERIFIED = 10
@@ -41,6 +41,10 @@ def check_refusal(binary, reason):
 
 
 def restart(cluster):
+    with job_of_changed_kind(cluster) as job:
+        cluster.stop("n1")
+        check_refusal(NEW, f"job {job} ")
+        cluster.resume("n1")
     reinstall(cluster, "n1")
 
 
@@ -54,8 +58,10 @@ def crash(cluster):
 def command(cluster):
     for node in cluster.nodes:
         cluster.install(node, NEW)
+    with job_of_changed_kind(cluster) as job:
+        check_blocked(f"job {job} ")
     plan = cluster.json("cluster upgrade --dry-run")
-    assert plan["incompatible_kinds"] == [], plan
+    assert set(plan["incompatible_kinds"]) == CHANGED_KINDS, plan
     cluster.forge("cluster upgrade --yes", binary=NEW, seconds=180)
 
 

@@ -1,23 +1,22 @@
-"""Jobs that have not ended when the upgrade begins."""
+"""Jobs that have not ended when the upgrade begins: some of unchanged kinds, and one of a changed kind."""
 
 import contextlib
 import sys
 from pathlib import Path
 
-import numpy as np
 from cluster import wait_until
-from history import check_sweep
+from history import ANALYSIS, check_sweep
 from installation import OLD, OLD_PYTHONPATH
 from traffic import TASK_OPTIONS, check_exit, check_nothing_ran_twice
 
+#: The kinds whose jobs the new release cannot continue.
+CHANGED_KINDS = {"blas", "cat_model", "climate_pca", "ffmpeg", "monte_carlo"}
 #: Three of eight tasks finish before the upgrade, two run through it, and three are queued. The same goes for calls.py.
 HALF = """echo started >> shared/half-$0.starts
 until [ $0 -le 3 ] || [ -e shared/second-half ]; do sleep 0.2; done
 echo $0 > $0.txt
 """
 BUILT_IN_JOBS = {
-    "blas": "submit blas op=cholesky A=@a.npy tile=[4,4]",
-    "monte_carlo": "submit monte_carlo model=pi samples=1e6 seed=3 --shard-cells 1000",
     "null": "submit null shards=100 sleep_us=100000",
 }
 
@@ -47,6 +46,15 @@ def pause_midway(cluster, line):
 def finish(cluster, job):
     cluster.forge(f"job resume {job}")
     cluster.forge(f"job wait {job}")
+
+
+@contextlib.contextmanager
+def job_of_changed_kind(cluster):
+    """Yield the ID of a job that is queued within the block, and is cancelled after it."""
+    job = cluster.forge(f"{ANALYSIS} --region nowhere --allow-wait")
+    yield job
+    cluster.forge(f"cancel {job}")
+    wait_until(lambda: cluster.get(f"/v1/jobs/{job}")["state"] == "cancelled", f"{job} to be cancelled")
 
 
 @contextlib.contextmanager
@@ -86,12 +94,8 @@ def half_finished_tasks(cluster, report):
 
 @contextlib.contextmanager
 def half_finished_jobs(cluster, report):
-    """Leave jobs half finished during the block, and then see them through."""
-    factor = np.random.default_rng(1).normal(size=(64, 64))
-    np.save("a.npy", factor @ factor.T + np.eye(64))
+    """Leave jobs of unchanged kinds half finished during the block, and then see them through."""
     with (
-        half_finished_built_in_job(cluster, report, "blas"),
-        half_finished_built_in_job(cluster, report, "monte_carlo"),
         half_finished_built_in_job(cluster, report, "null"),
         half_finished_tasks(cluster, report),
     ):

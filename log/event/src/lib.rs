@@ -101,4 +101,4 @@ pub use time::{Clocks, DurationMs, Elapsed, Timestamp};
 pub use trust::*;
 pub use unit::{Credits, Rate};
 pub use verification::{VerificationChanged, VerificationSetting};
-pub use version::{CLUSTER_FORMAT, RELEASE, Release, Version};
+pub use version::{CLUSTER_FORMAT, RELEASE, Release, Version, imports_format};

@@ -8,9 +8,16 @@ use serde::{Deserialize, Serialize};
 
 /// The version of everything that the nodes of a cluster must agree on: events, how they are applied, the state, and
 /// the hub's messages. It is also the version byte of a batch's frame.
-pub const CLUSTER_FORMAT: u8 = 4;
+pub const CLUSTER_FORMAT: u8 = 5;
+/// The oldest cluster format whose state this build converts.
+const IMPORTED_FORMAT_MIN: u8 = 3;
 /// The release that this build belongs to.
 pub const RELEASE: &str = env!("CARGO_PKG_VERSION");
+
+/// Returns whether a build with the cluster format `format` can convert a state of the earlier format `found`.
+pub fn imports_format(format: u8, found: u8) -> bool {
+    found.checked_add(1) == Some(format) || format == CLUSTER_FORMAT && (IMPORTED_FORMAT_MIN..format).contains(&found)
+}
 
 /// A release number, without any pre-release suffix.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug)]

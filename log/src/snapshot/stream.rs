@@ -189,10 +189,10 @@ impl<R: Read> SnapshotReader<R> {
     /// Checks that a build with the cluster format `format` can read or import the state.
     ///
     /// # Errors
-    /// `Unsupported` unless the snapshot has that format or the previous one.
+    /// `Unsupported` unless the snapshot has that format, or one that such a build imports.
     pub fn check_readable(&self, format: u8) -> io::Result<()> {
         let found = self.version();
-        if matches!(format.checked_sub(found.format), Some(0 | 1)) {
+        if found.format == format || forge_event::imports_format(format, found.format) {
             return Ok(());
         }
         let own = Version::with_format(format);

@@ -4,6 +4,9 @@ use alloc::string::String;
 use forge_event::{CLUSTER_FORMAT, ClusterUpgraded, EventIndex, LeaderStarted, Timestamp, UpgradeStarted};
 use serde::{Deserialize, Serialize};
 
+/// The last cluster format that kept no daily totals of credits.
+const FORMAT_WITHOUT_BOOKS: u8 = 3;
+
 /// An `upgrade.started` event, with the format and the release that the cluster is switching to.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct Barrier {
@@ -31,11 +34,13 @@ pub struct Versions {
     release: String,
     barrier: Option<Barrier>,
     previous: Option<PreviousFormat>,
+    #[serde(default)]
+    before_books: Option<PreviousFormat>,
 }
 
 impl Default for Versions {
     fn default() -> Versions {
-        Versions { format: CLUSTER_FORMAT, release: String::new(), barrier: None, previous: None }
+        Versions { format: CLUSTER_FORMAT, release: String::new(), barrier: None, previous: None, before_books: None }
     }
 }
 
@@ -59,6 +64,11 @@ impl Versions {
     /// Returns where the previous format ended, if the cluster has been upgraded.
     pub fn previous(&self) -> Option<&PreviousFormat> {
         self.previous.as_ref()
+    }
+
+    /// Returns where the last format without daily totals of credits ended, if the cluster is that old.
+    pub fn before_books(&self) -> Option<&PreviousFormat> {
+        self.before_books.as_ref()
     }
 
     /// Returns the first event of the current format.
@@ -85,10 +95,15 @@ impl Versions {
         self.barrier = None;
     }
 
-    /// Moves on to the next format. The current one ends with event `last`, whose time is `at`.
-    pub(crate) fn advance(&mut self, last: EventIndex, at: Timestamp) {
-        self.previous = Some(PreviousFormat { format: self.format, release: self.release.clone(), last, at });
-        self.format += 1;
+    /// Moves on to a later format. The current one ends with event `last`, whose time is `at`.
+    pub(crate) fn advance(&mut self, format: u8, last: EventIndex, at: Timestamp) {
+        let ended = PreviousFormat { format: self.format, release: self.release.clone(), last, at };
+        let mut formats = self.previous.iter().chain([&ended]);
+        if let Some(without_books) = formats.find(|earlier| earlier.format == FORMAT_WITHOUT_BOOKS) {
+            self.before_books = Some(without_books.clone());
+        }
+        self.previous = Some(ended);
+        self.format = format;
         self.lift_barrier();
     }
 }

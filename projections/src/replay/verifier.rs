@@ -400,13 +400,11 @@ impl<'a> Verifier<'a> {
     ///
     /// `snapshot` is the last state in the `previous` format.
     fn check_upgrade(&mut self, previous: u8, format: u8, snapshot: Option<&Snapshot>) -> Result<(), BatchFault> {
-        if previous.checked_add(1) != Some(format) {
+        if previous >= format {
             return Err((
                 FaultCode::Upgrade,
                 None,
-                alloc::format!(
-                    "cluster format {format} follows format {previous}, but an upgrade raises the format by exactly one"
-                ),
+                alloc::format!("cluster format {format} follows format {previous}, but an upgrade raises the format"),
             ));
         }
         let Some(snapshot) = snapshot else {

@@ -14,8 +14,8 @@ use forge_event::{Event, EventBatch, EventIndex, JobId, LeaderStarted, NodeId, R
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Incompatible {
     #[error(
-        "the cluster's stored state has format {found} (release {release}), but this build reads only format \
-         {supported} and the one before it"
+        "the cluster's stored state has format {found} (release {release}), which a build with format \
+         {supported} cannot import"
     )]
     Format { found: u8, release: String, supported: u8 },
     #[error(
@@ -38,17 +38,17 @@ impl World {
     /// Converts a state that was decoded from a snapshot to `format`. Does nothing if it has that format already.
     ///
     /// # Errors
-    /// If the state has neither that format nor the one before it.
+    /// If the state has neither that format nor one that can be converted to it.
     pub fn import(&mut self, format: u8) -> Result<(), Incompatible> {
         let versions = self.cluster.versions();
         let found = versions.format();
         if found == format {
             return Ok(());
         }
-        if found.checked_add(1) != Some(format) {
+        if !forge_event::imports_format(format, found) {
             return Err(Incompatible::Format { found, release: versions.release().into(), supported: format });
         }
-        migrate(self);
+        migrate(self, format);
         Ok(())
     }
 
@@ -61,8 +61,8 @@ impl World {
 
 /// Makes the changes to the previous format's state that `#[serde(default)]` cannot express. Every node and every
 /// auditor runs this separately, so it must depend on nothing but the state.
-fn migrate(world: &mut World) {
-    world.cluster.versions_mut().advance(EventIndex(world.head.events), world.at);
+fn migrate(world: &mut World, format: u8) {
+    world.cluster.versions_mut().advance(format, EventIndex(world.head.events), world.at);
 }
 
 /// Checks that an upgrade may start: none is under way, every unfinished job can continue, and the format is the next

@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 
 #: A test compares these with the version of the `forge` program.
-RELEASE = "0.4.1"
-CLUSTER_FORMAT = 4
+RELEASE = "0.5.0"
+CLUSTER_FORMAT = 5
 
 
 def header() -> str:

@@ -6,16 +6,13 @@ use forge_event::{AgentId, Credits, ProviderId, Timestamp, UserId};
 use forge_projections::World;
 use forge_projections::ledger::{Account, Day, EarningsSums, SpendingSums};
 
-/// The cluster format of release 0.3, which kept no daily totals.
-const FORMAT_WITHOUT_BOOKS: u8 = 3;
-
 /// Returns a provider's earnings as rows of a day, an agent and the totals for both. Several rows may have the same day
 /// and agent.
 pub fn earnings_rows(
     world: &World,
     provider: ProviderId,
 ) -> impl Iterator<Item = (Day, Option<AgentId>, EarningsSums)> {
-    let upgrade = world.cluster.versions().previous();
+    let upgrade = world.cluster.versions().before_books();
     let brought_forward = upgrade.map(|previous| (Day::of(previous.at), None, earnings_before_books(world, provider)));
     let brought_forward = brought_forward.filter(|(_, _, sums)| *sums != EarningsSums::default());
     world.ledger.books().earnings(provider).chain(brought_forward)
@@ -23,8 +20,8 @@ pub fn earnings_rows(
 
 /// Returns a warning if spending from the day `from` on is incomplete, because release 0.3 kept no daily totals.
 pub fn spending_warning(world: &World, from: Day) -> Option<String> {
-    let upgrade = world.cluster.versions().previous()?;
-    if upgrade.format != FORMAT_WITHOUT_BOOKS || from > Day::of(upgrade.at) {
+    let upgrade = world.cluster.versions().before_books()?;
+    if from > Day::of(upgrade.at) {
         return None;
     }
     Some(format!(
@@ -34,7 +31,6 @@ pub fn spending_warning(world: &World, from: Day) -> Option<String> {
     ))
 }
 
-/// Returns the part of a provider's lifetime totals that is in no row, because release 0.3 kept no daily totals.
 /// Returns the part of a provider's lifetime earnings that no daily total covers. That part dates from release 0.3,
 /// which kept no daily totals.
 fn earnings_before_books(world: &World, provider: ProviderId) -> EarningsSums {

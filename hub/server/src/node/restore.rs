@@ -46,7 +46,7 @@ pub enum RestoreError {
     StateDiffers(EventIndex),
     #[error(
         "the backup was made by release {release} (cluster format {format}), and release {RELEASE} (cluster format \
-         {CLUSTER_FORMAT}) restores only its own format and the previous one; use release {release}"
+         {CLUSTER_FORMAT}) cannot restore that format; use release {release}"
     )]
     Format { format: u8, release: String },
     #[error("the backup's history is corrupt")]
@@ -158,13 +158,13 @@ pub async fn restore(
     Ok(Restored { node, removed, incarnation, hub, objects_missing, had_object_store })
 }
 
-/// Checks that the backup has this release's cluster format or the one before it.
+/// Checks that the backup has this release's cluster format, or one that it imports.
 fn check_format(backup: &Backup) -> Result<(), RestoreError> {
     let format = backup.manifest.format;
-    match CLUSTER_FORMAT.checked_sub(format) {
-        Some(0 | 1) => Ok(()),
-        _ => Err(RestoreError::Format { format, release: backup.manifest.release.clone() }),
+    if format == CLUSTER_FORMAT || forge_event::imports_format(CLUSTER_FORMAT, format) {
+        return Ok(());
     }
+    Err(RestoreError::Format { format, release: backup.manifest.release.clone() })
 }
 
 /// Returns the objects that are missing or corrupt.
