@@ -29,7 +29,8 @@ named! {
     }
 }
 
-/// Spot checks that ended without a verdict. The results are kept but remain unverified.
+/// Spot checks that ended without a verdict. The results remain unverified, and those of a quarantined
+/// agent are discarded.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct SpotCheckAbandoned {
     pub job: JobId,
@@ -111,8 +112,8 @@ named! {
         /// The agent failed repeatedly, including on a shard that other agents completed.
         Failing = "failing",
         /// Other agents outvoted this agent in a dispute about a result. That is not proof that it was wrong, since the
-        /// majority may be competitors or run a different build. An agent that was already quarantined gets no work
-        /// until an operator releases it.
+        /// majority may be competitors. An agent that was already quarantined gets no work until an operator releases
+        /// it.
         Outvoted = "outvoted",
         /// A trust anchor (an agent that the operator trusts) contradicted a result that must be bit-identical, but no
         /// second agent was available to confirm that. Treated like `Outvoted`, and the agent also forfeits the
@@ -120,6 +121,11 @@ named! {
         Refuted = "refuted",
         /// A result failed the hub's structural checks, and another agent's result for the same shard passed them.
         InvalidResult = "invalid_result",
+        /// The agent was part of a dispute that may not be its fault, because the kind's results depend on the build of
+        /// its software.
+        Inconclusive = "inconclusive",
+        /// The agent had been contradicted, and has since won a dispute.
+        Cleared = "cleared",
         ..
     }
 }
@@ -127,7 +133,7 @@ named! {
 impl TrustReason {
     /// Whether other agents disagreed with this one without proving it wrong.
     pub fn is_dispute(self) -> bool {
-        matches!(self, Self::Contradicted | Self::Outvoted | Self::Refuted)
+        matches!(self, Self::Contradicted | Self::Outvoted | Self::Refuted | Self::Inconclusive)
     }
 }
 

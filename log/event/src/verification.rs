@@ -48,7 +48,9 @@ impl VerificationSetting {
             Self::StandardPercent => "Percentage of a trusted agent's results that are spot-checked",
             Self::AnchorPercent => "Percentage of spot checks that are assigned to an anchor",
             Self::TrustedAfter => "Consecutive confirmed results that end probation",
-            Self::ReleasedAfter => "Consecutive confirmed results that end quarantine",
+            Self::ReleasedAfter => {
+                "Consecutive confirmed results that end a quarantine, unless a wrong result has caused it"
+            }
             Self::QuarantinedAfter => "Consecutive failures that quarantine an agent, if others can run the shard",
             Self::HoldingDays => "Days after which a day's earnings become payable; applies to new earnings",
         }

@@ -58,7 +58,7 @@ pub fn of_job(id: JobId, failure: &Failure) -> String {
             }
         }
         Failure::ShardCrashed(shard) => format!("shard {id}.{shard} {CRASHED}"),
-        Failure::Unconfirmed => "a result had to be confirmed, but no other provider's agent could reproduce it".into(),
+        Failure::Unconfirmed => "a result had to be confirmed, but no independent agent could reproduce it".into(),
         Failure::NotReproducible(task) => {
             format!(
                 "the program is not reproducible: every task checked so far gave different results on different \

@@ -79,6 +79,11 @@ impl Explainer<'_> {
             (TrustReason::Failing, _) => {
                 "it failed repeatedly, including on a shard that other agents completed".into()
             }
+            (TrustReason::Inconclusive, _) => {
+                "another agent returned a different result for the same shard, possibly because their software differs"
+                    .into()
+            }
+            (TrustReason::Cleared, _) => "other agents took its side in a dispute".into(),
             (TrustReason::Unknown, _) => return None,
             (TrustReason::Verified, _) => "enough of its results passed spot checks".into(),
         })
@@ -95,6 +100,8 @@ impl Explainer<'_> {
                 let why = self.trust_level(id).unwrap_or_default();
                 let effect = if reputation.is_suspended {
                     "receives no work until an operator releases it"
+                } else if reputation.is_held() {
+                    "is limited to one shard at a time until an operator releases it"
                 } else {
                     "is limited to one shard at a time"
                 };

@@ -149,6 +149,9 @@ impl Explainer<'_> {
         // working on it.
         let awaits_agent = spot_checks.of_job(id).all(|(_, check)| check.is_required && check.ready_at.is_some());
         let headline = match count {
+            0 => {
+                "All results are in; waiting for the outcome of a dispute that involves one of the job's agents".into()
+            }
             1.. if awaits_agent => {
                 "All results are in; waiting for an anchor (trusted agent) or another provider's agent to confirm them"
                     .into()

@@ -230,6 +230,12 @@ impl Explainer<'_> {
                 have checked their earlier results"
                 .into(),
             Objection::OtherBuilds => "Waiting for an agent with the software build that the job has to use".into(),
+            Objection::Unconfirmable => {
+                let headline = "The agents with free capacity are quarantined, and no connected agent can confirm \
+                    their results";
+                let why = Why::new(Reason::AvoidingAgents, None, headline);
+                return why.suggesting([Remedy::InviteAgent, Remedy::ReleaseAgent]);
+            }
             Objection::LeavesTooSoon => "The agents with free capacity will shut down too soon for this task".into(),
             Objection::AvoidedUntil(at) => {
                 format!("Waiting up to {} for an agent that has not already failed this {unit}", time_left(self.at, at))

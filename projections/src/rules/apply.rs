@@ -112,6 +112,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
             agents::availability_changed(world, e.agent);
             pools::agent_joined(world, e);
             builtin::trust::joined(world, e.agent);
+            builtin::quarantine::note_heir(world, e);
             scheduling::crashes::reported(world, e);
             tasks::vanishing::survived(world, e);
             tasks::consequences::inherit_restrictions(world, e);
@@ -215,7 +216,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
 
         Event::VerificationChanged(e) => world.verification.change_settings(e),
         Event::SpotCheckChosen(e) => builtin::spot_checks::chosen(world, e),
-        Event::SpotCheckAbandoned(e) => builtin::spot_checks::abandoned(world, e),
+        Event::SpotCheckAbandoned(e) => builtin::spot_checks::abandoned(world, e, adapters),
         Event::ShardVerified(e) => builtin::spot_checks::verified(world, e),
         Event::TrustLevelRequested(e) => trust::requested(world, e),
         Event::AgentProvenWrong(e) => builtin::trust::proven_wrong(world, e),
@@ -252,6 +253,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         | Event::PayoutConfirmed(_)
         | Event::PayoutReturned(_) => credits::apply(world, event, adapters),
     }
+    builtin::open_disputes::release_jobs(world);
 
     // Skip a job that has retired from the state. Events can still name it, as when a result arrives late.
     if let Some(job) = job

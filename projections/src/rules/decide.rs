@@ -53,6 +53,7 @@ fn respond_to_facts(d: &mut Decider<'_>) {
     builtin::verdicts::judge_answers(d);
     trust::grant_requests(d);
     builtin::trust::suspend_arrivals(d);
+    builtin::quarantine::quarantine_heirs(d);
     builtin::trust::quarantine_failing_agents(d);
     builtin::spot_checks::open_chosen(d);
     jobs::decide::successes(d);
@@ -127,6 +128,8 @@ fn assign_work(d: &mut Decider<'_>) {
 
 /// Handles the consequences that any earlier step may have, and retires jobs.
 fn follow_up(d: &mut Decider<'_>) {
+    builtin::open_disputes::quarantine_unjudged(d);
+
     // Earlier steps may have chosen more results for checking. Their checks are opened now. The step that finds agents
     // for them has already run, so ask for another batch.
     d.defer_if(!d.world.verification.spot_checks().chosen().is_empty());

@@ -217,6 +217,9 @@ pub fn objections(
         Execution::Tasks(_) => PerModel::Tasks(tasks::objections::objections(world, (id, shard), demand, wake_at)),
     };
     move |agent| match &objection_to {
+        PerModel::BuiltIn(_) if builtin::quarantine::lacks_verifier(world, (id, shard), agent) => {
+            Some(Objection::Unconfirmable)
+        }
         PerModel::BuiltIn(objection_to) => objection_to(agent),
         PerModel::Tasks(objection_to) => objection_to(agent),
     }

@@ -86,7 +86,7 @@ use forge_event::{
 ///
 /// A replay derives each decision again and compares it byte for byte. So raise this with any change to `admit` or
 /// `decide`. Folding ignores it: a change to `apply` or to the state needs a new cluster format.
-pub const RULES_VERSION: RulesVersion = RulesVersion(45);
+pub const RULES_VERSION: RulesVersion = RulesVersion(46);
 
 fn require_adapter(job: JobId, e: &JobSubmitted, adapters: &dyn Adapters) -> Result<(), Incompatible> {
     let missing = || Incompatible::Adapter { job, kind: e.kind.clone(), version: e.adapter_version };

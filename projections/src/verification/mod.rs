@@ -24,7 +24,8 @@ use crate::collections::CowMap;
 use crate::digest::impl_root;
 use crate::jobs::{Job, TaskRow};
 use forge_event::{
-    AgentId, Contribution, EventIndex, JobId, ProjectId, TrustLevel, VerificationChanged, VerificationSetting, Verify,
+    AgentId, Contribution, EventIndex, JobId, ProjectId, ProviderId, TrustLevel, VerificationChanged,
+    VerificationSetting, Verify,
 };
 use serde::{Deserialize, Serialize};
 
@@ -211,7 +212,7 @@ impl Verification {
         }
     }
 
-    /// Returns the percentage of an agent's results in a job that are checked.
+    /// Returns the percentage of an agent's results in a job that are checked, unless the agent is quarantined.
     pub(crate) fn sampling_percent(&self, job: &Job, id: AgentId, agent: &Agent) -> u32 {
         let verify = job.submitted.verify;
         let reputation = &self.trust[id];
@@ -223,7 +224,6 @@ impl Verification {
         let is_watched =
             !agent.anchor && self.trust.strikes(agent.provider) > 0 && reputation.confirmed_in_row < WATCHED_FOR;
         match reputation.trust_level {
-            TrustLevel::Quarantined | TrustLevel::Removed => 100,
             // An anchor's results are not sampled, because they are the reference that others are compared with.
             TrustLevel::Trusted if agent.anchor && is_standard => 0,
             _ if is_watched && wanted_percent > 0 => wanted_percent.max(WATCHED_PERCENT),
@@ -310,8 +310,8 @@ impl Verification {
 
     /// Drops the verification state of an agent that no unfinished job refers to. Any finding that the agent was wrong
     /// is kept.
-    pub(crate) fn forget_agent(&mut self, id: AgentId) {
-        self.trust.forget_agent(id);
+    pub(crate) fn forget_agent(&mut self, id: AgentId, provider: ProviderId) {
+        self.trust.forget_agent(id, provider);
         self.spot_checks.forget_agent(id);
     }
 

@@ -131,17 +131,25 @@ pub struct SpotChecks {
     /// confirmed. They are checked if that later work fails. Each also takes up memory in its job's aggregate of
     /// results, so the project's quota on that memory bounds their number.
     unconfirmed: CowMap<(JobId, ShardIndex), Candidate>,
+    /// The open checks whose results differ, under each agent that has a result in them.
+    #[serde(default)]
+    disputes: CowSet<(AgentId, (JobId, ShardIndex))>,
     #[serde(skip)]
     pending_work: PendingWork,
 }
 
-impl_root!(SpotChecks { samplers, open, open_counts, waiting, sole_confirmations, unconfirmed } except pending_work);
+impl_root!(
+    SpotChecks { samplers, open, open_counts, waiting, sole_confirmations, unconfirmed, disputes } except pending_work
+);
 
 /// What the current batch has to decide about spot checks.
 #[derive(Clone, Debug, Default)]
 struct PendingWork {
     chosen: VecDeque<Candidate>,
     answered: Vec<(JobId, ShardIndex)>,
+    closed_disputes: Vec<Arc<SpotCheck>>,
+    /// Whether the current event has added to `closed_disputes`.
+    has_closed_dispute: bool,
 }
 
 impl SpotChecks {
@@ -180,11 +188,28 @@ impl SpotChecks {
 
     /// Returns the most recent result in any open dispute that involves an agent.
     pub(crate) fn last_dispute(&self, agent: AgentId) -> Option<SignedResult> {
-        let disputes = self
-            .open
-            .iter()
-            .filter(|(_, check)| check.is_disputed() && check.results().any(|result| result.agent == agent));
-        disputes.flat_map(|(_, check)| check.results()).max_by_key(|result| result.received).copied()
+        let disputes = self.disputes.of(agent).filter_map(|shard| self.open.get(shard));
+        disputes.flat_map(|check| check.results()).max_by_key(|result| result.received).copied()
+    }
+
+    /// Returns whether the results of any open check differ.
+    pub(crate) fn has_disputes(&self) -> bool {
+        !self.disputes.is_empty()
+    }
+
+    /// Returns whether an agent has a result in an open check whose results differ.
+    pub(crate) fn is_party(&self, agent: AgentId) -> bool {
+        self.disputes.of(agent).next().is_some()
+    }
+
+    /// Returns the checks with differing results that have been closed in this batch.
+    pub(crate) fn closed_disputes(&self) -> &[Arc<SpotCheck>] {
+        &self.pending_work.closed_disputes
+    }
+
+    /// Returns whether a check with differing results has been closed since the last call.
+    pub(crate) fn take_has_closed_dispute(&mut self) -> bool {
+        core::mem::take(&mut self.pending_work.has_closed_dispute)
     }
 
     /// Returns whether any check is waiting for an agent.
@@ -328,6 +353,11 @@ impl SpotChecks {
             self.reopen(answer.lease, DurationMs(0), now).is_some_and(|check| check.asked.contains(&answer.agent));
         if is_current && let Some(check) = self.open.get_mut(&(answer.lease.job, answer.lease.shard)) {
             Arc::make_mut(check).answers.push(answer);
+            if check.is_disputed() {
+                for result in check.results() {
+                    self.disputes.insert((result.agent, (answer.lease.job, answer.lease.shard)));
+                }
+            }
             self.pending_work.answered.push((answer.lease.job, answer.lease.shard));
         }
         is_current
@@ -352,6 +382,13 @@ impl SpotChecks {
             self.waiting.remove(&(ready_at, job, shard));
         }
         *self.open_counts.get_or_default(check.result.agent) -= 1;
+        if check.is_disputed() {
+            for result in check.results() {
+                self.disputes.remove(&(result.agent, (job, shard)));
+            }
+            self.pending_work.closed_disputes.push(check.clone());
+            self.pending_work.has_closed_dispute = true;
+        }
         if let Some(unconfirmed) = self.unconfirmed.get_mut(&(job, shard)) {
             unconfirmed.last_attempt = check.attempt;
         }

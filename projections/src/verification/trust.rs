@@ -6,7 +6,7 @@
 
 mod pending_work;
 
-use crate::collections::CowMap;
+use crate::collections::{CowMap, CowSet};
 use crate::digest::impl_root;
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -52,6 +52,28 @@ impl Reputation {
     /// Returns whether the agent is quarantined or removed.
     pub fn is_suspect(&self) -> bool {
         matches!(self.trust_level, TrustLevel::Quarantined | TrustLevel::Removed)
+    }
+
+    /// Returns the reason for the agent's quarantine, or `None` if it is not quarantined.
+    fn quarantine_reason(&self) -> Option<TrustReason> {
+        let change = self.changed.as_ref().filter(|_| self.trust_level == TrustLevel::Quarantined)?;
+        Some(change.reason)
+    }
+
+    /// Returns whether the agent is quarantined for a dispute that could not be settled.
+    pub fn is_contradicted(&self) -> bool {
+        self.quarantine_reason() == Some(TrustReason::Contradicted)
+    }
+
+    /// Returns whether the agent is quarantined for losing a dispute about a result that must be bit-identical.
+    pub fn has_lost_dispute(&self) -> bool {
+        matches!(self.quarantine_reason(), Some(TrustReason::Outvoted | TrustReason::Refuted))
+    }
+
+    /// Returns whether confirmed results do not end the agent's quarantine. That is so after a dispute about a result
+    /// that must be bit-identical, because a machine that is only sometimes wrong passes most checks.
+    pub fn is_held(&self) -> bool {
+        self.is_contradicted() || self.has_lost_dispute()
     }
 
     /// Returns whether none of the agent's held earnings may be released, which is the case while it is quarantined. A
@@ -103,11 +125,14 @@ pub struct Trust {
     /// quarantined only once an anchor computes the shard, or its result is confirmed independently.
     #[serde(rename = "probes")]
     reruns: CowMap<(JobId, ShardIndex), (AgentId, TrustReason)>,
+    /// The [held](Reputation::is_held) agents whose quarantine has not passed to a new agent on the same machine.
+    #[serde(default)]
+    without_heir: CowSet<(ProviderId, AgentId)>,
     #[serde(skip)]
     pending_work: PendingWork,
 }
 
-impl_root!(Trust { reputations, strikes, suspensions, verdicts, reruns } except pending_work);
+impl_root!(Trust { reputations, strikes, suspensions, verdicts, reruns, without_heir } except pending_work);
 
 impl Index<AgentId> for Trust {
     type Output = Reputation;
@@ -155,6 +180,11 @@ impl Trust {
         self.verdicts.iter()
     }
 
+    /// Returns a provider's [held](Reputation::is_held) agents whose quarantine has not passed to a new agent.
+    pub(crate) fn without_heir(&self, provider: ProviderId) -> impl Iterator<Item = AgentId> {
+        self.without_heir.of(provider).copied()
+    }
+
     pub(crate) fn is_rerun(&self, job: JobId, shard: ShardIndex) -> bool {
         self.reruns.contains(&(job, shard))
     }
@@ -183,7 +213,9 @@ impl Trust {
             TrustReason::Suspended => true,
             // A quarantined agent that loses a dispute is suspended. Otherwise it would get the same shard again and
             // again, and the job would never finish.
-            TrustReason::Outvoted | TrustReason::Refuted => old.trust_level == TrustLevel::Quarantined,
+            TrustReason::Outvoted | TrustReason::Refuted | TrustReason::Inconclusive => {
+                old.trust_level == TrustLevel::Quarantined
+            }
             // Any other change keeps a suspension only for as long as the agent stays in quarantine.
             _ => trust_level == TrustLevel::Quarantined && old.is_suspended,
         };
@@ -206,6 +238,7 @@ impl Trust {
             failures_in_row: 0,
             ..old
         };
+        self.without_heir.set_member((provider, id), new.is_held());
         self.reputations.insert(id, new);
     }
 
@@ -229,7 +262,8 @@ impl Trust {
         self.suspensions.insert(provider, index);
     }
 
-    pub(super) fn forget_agent(&mut self, id: AgentId) {
+    pub(super) fn forget_agent(&mut self, id: AgentId, provider: ProviderId) {
+        self.without_heir.remove(&(provider, id));
         self.reputations.remove(&id);
     }
 

@@ -7,11 +7,13 @@ pub mod broken_machines;
 pub mod long_shards;
 mod marked;
 pub mod pools;
+pub mod quarantine;
 pub mod rng;
 pub mod scale;
 pub mod scheduling;
 mod setup;
 pub mod sharing;
+pub mod small_fleets;
 pub mod warm_workers;
 
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -4,13 +4,14 @@
 //! well a saturated fleet is used.
 
 use forge_rule_simulations::attacks::{Kind, Outcome, Row, Scenario, chart, run, worst_cell};
-use forge_rule_simulations::{broken_machines, cpu_count, long_shards, pools, run_on_threads, sharing};
+use forge_rule_simulations::{broken_machines, cpu_count, long_shards, pools, run_on_threads, sharing, small_fleets};
 use std::process::ExitCode;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-const USAGE: &str = "forge-rule-simulations [long-shards|pools|backfill|preemption|broken-machines] [OPTIONS]
+const USAGE: &str =
+    "forge-rule-simulations [long-shards|pools|backfill|preemption|small-fleets|broken-machines] [OPTIONS]
     --agents   number of agents, in addition to 10 anchors (default: 1000)
     --shards   mean shards per agent (default: 800)
     --seeds    runs per table cell (default: 5)
@@ -21,8 +22,8 @@ const USAGE: &str = "forge-rule-simulations [long-shards|pools|backfill|preempti
     --chart    write an SVG chart to this file
 
 `long-shards` simulates shards of six hours instead of attacks, `pools` machines on demand,
-`backfill` a saturated fleet, and `preemption` people who compete for one.
-They take only --seeds and --threads.
+`backfill` a saturated fleet, `preemption` people who compete for one, and `small-fleets`
+up to five machines of which one or two return wrong results. They take only --seeds and --threads.
 
 `broken-machines` simulates jobs whose program cannot run on some machines. It also takes --only,
 such as 100/critical or scenarios, and prints the events of a case that is named in full.";
@@ -85,6 +86,7 @@ fn arguments() -> Result<Arguments, String> {
         Some("broken-machines") => Some(|given| broken_machines::print_report(given.seeds, given.threads, &given.only)),
         Some("backfill") => Some(|given| sharing::backfill::print_report(given.seeds, given.threads)),
         Some("preemption") => Some(|given| sharing::preemption::print_report(given.seeds, given.threads)),
+        Some("small-fleets") => Some(|given| small_fleets::print_report(given.seeds, given.threads)),
         Some(_) => return Err(USAGE.into()),
     };
     let mut parsed = Arguments {

@@ -54,6 +54,7 @@ mod pay_within_cpu_time;
 mod preemption_is_permitted;
 mod preemptions_are_bounded;
 mod projection_matches_log;
+mod quarantined_results_are_confirmed;
 mod quota_holds_work_back;
 mod quota_matches_blobs;
 mod receipts_never_change;
@@ -196,6 +197,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(replicas_agree::ReplicasAgree),
         Box::new(batch_is_reproducible::BatchIsReproducible),
         Box::new(decisive_results_are_confirmed::DecisiveResultsAreConfirmed::default()),
+        Box::new(quarantined_results_are_confirmed::QuarantinedResultsAreConfirmed::default()),
         Box::new(answers_name_their_question::AnswersNameTheirQuestion::default()),
         Box::new(receipts_never_change::ReceiptsNeverChange::default()),
         Box::new(agents_know_their_work::AgentsKnowTheirWork::default()),

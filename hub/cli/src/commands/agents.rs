@@ -58,7 +58,7 @@ pub enum Verb {
         #[arg(long, conflicts_with = "reason")]
         disable: bool,
     },
-    /// Quarantine an agent: limit it to one shard at a time and spot-check every result until it regains trust
+    /// Quarantine an agent: limit it to one shard at a time and accept a result only once another machine has confirmed it
     Quarantine {
         #[command(flatten)]
         arguments: TrustLevelArguments,

@@ -301,7 +301,10 @@ fn details_from_fields(event: Event) -> Option<String> {
 fn trust_reason(reason: TrustReason) -> &'static str {
     match reason {
         TrustReason::Requested => "requested by an operator",
-        TrustReason::Contradicted | TrustReason::Outvoted => "other agents returned a different result",
+        TrustReason::Contradicted | TrustReason::Outvoted | TrustReason::Inconclusive => {
+            "other agents returned a different result"
+        }
+        TrustReason::Cleared => "it won a dispute",
         TrustReason::InvalidResult => "a result failed the hub's structural checks",
         TrustReason::Refuted => "an anchor (a trusted agent) returned a different result",
         TrustReason::ProvenWrong => "proven wrong",

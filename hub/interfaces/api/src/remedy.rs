@@ -190,6 +190,7 @@ pub fn of_job(id: JobId, failure: &Failure, job: &FailedJob<'_>, adapters: &dyn 
         Failure::Unconfirmed if forge_tasks::has_tasks(&job.submitted.kind) => of_cause(Cause::Unconfirmed),
         Failure::Unconfirmed | Failure::Effect(_, EffectFailure::WrongOutput(_)) => vec![
             row!("see what the agents reported", "forge logs {id}"),
+            row!("see which agents are quarantined, and remove the faulty one", "forge agent list"),
             retry(
                 "connect an anchor (a trusted agent) that can run the job, so that it can settle disputes, then retry",
             ),

@@ -16,8 +16,8 @@ use crate::scheduler::Grace;
 use crate::world::World;
 use alloc::vec::Vec;
 use forge_event::{
-    AgentEnrolled, AgentForgotten, AgentId, AgentLost, CreditPosted, DurationMs, Elapsed, EnrolmentForgotten,
-    EventIndex, JobId, LostReason, NodeId, PostReason, Timestamp,
+    AgentEnrolled, AgentForgotten, AgentId, AgentJoined, AgentLost, CreditPosted, DurationMs, Elapsed,
+    EnrolmentForgotten, EventIndex, JobId, LostReason, NodeId, PostReason, Timestamp,
 };
 
 /// How long an ephemeral agent, which cannot return after a restart, may stay offline before it is removed from the
@@ -50,6 +50,21 @@ pub fn availability_changed(world: &mut World, id: AgentId) {
     let is_draining = world.agents[id].session.is_some_and(|session| session.draining);
     world.scheduler.fleet_mut().set_draining(id, is_draining);
     restart_absence(world, id);
+}
+
+/// Returns whether the agent that connects in `e` is new, and has taken the place of `earlier` on the same machine.
+///
+/// A machine is recognised by its provider and its host name. Agents choose their own host names, and several may share
+/// one. So only an agent that has enrolled after the other had left takes its place.
+pub fn is_predecessor(world: &World, earlier: AgentId, e: &AgentJoined) -> bool {
+    let earlier = &world.agents[earlier];
+    // An agent's ID is the index of the event that enrolled it.
+    let enrolled = EventIndex(e.agent.0);
+    e.epoch == 1
+        && !e.capabilities.host.is_empty()
+        && earlier.provider == world.agents[e.agent].provider
+        && earlier.capabilities.host == e.capabilities.host
+        && earlier.lost.is_some_and(|lost| lost.index < enrolled)
 }
 
 /// Checks that an agent's provider may take it out of service permanently (retire it) now.
@@ -202,8 +217,9 @@ pub fn forgotten(world: &mut World, id: AgentId) {
     assert!(world.ledger.holdback().held(id).is_empty(), "holdback must be released before its agent is forgotten");
     // For explanations, record the cause: the end of the agent's last session or, failing that, its enrolment.
     world.batch.record_cause(world.agents[id].lost.map_or(EventIndex(id.0), |lost| lost.index));
+    let provider = world.agents[id].provider;
     world.agents.forget(id);
     world.scheduler.forget_agent(id);
     world.aggregation.chains_mut().forget(id);
-    world.verification.forget_agent(id);
+    world.verification.forget_agent(id, provider);
 }

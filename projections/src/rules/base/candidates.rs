@@ -33,6 +33,8 @@ pub enum Objection {
     /// The agent lacks the exact software builds that all of the job's shards have to use, or has builds that the job
     /// should not be tied to.
     OtherBuilds,
+    /// The agent is quarantined, and no connected agent could confirm its result.
+    Unconfirmable,
     /// The agent will probably shut down before the task has finished.
     LeavesTooSoon,
     /// The agent has just failed the shard, and is avoided until this time.

@@ -9,6 +9,7 @@
 //! result confirmed.
 
 use super::independence::needs_confirmation;
+use super::quarantine::is_distrusted;
 use super::results::fold;
 use crate::adapter::Adapters;
 use crate::rejection::{Admitted, Rejection, ensure};
@@ -33,7 +34,7 @@ pub fn admit(world: &World, e: &CheckpointReceived, adapters: &dyn Adapters) -> 
     ensure(grant.role.is_work(), || reject("the attempt is a spot check, which has to compute the whole shard"))?;
     // Part of a shard is never recomputed, so only an anchor's checkpoint is trusted, unless the job is unverified.
     let is_trusted = world.agents[e.agent].anchor || world.jobs[e.job].submitted.verify == Some(Verify::None);
-    ensure(is_trusted && !world.jobs[e.job].is_critical(), || {
+    ensure(is_trusted && !is_distrusted(world, e.agent) && !world.jobs[e.job].is_critical(), || {
         reject("it could not be verified, because part of a shard is never recomputed")
     })?;
     // `remaining` is the range of cells that this attempt has to compute.

@@ -33,6 +33,7 @@
 //! * Only signed results are folded or compared, so every proof against an agent rests on that agent's signature.
 //! * A stage does not finish while one of its results awaits a spot check, unless the client has turned verification
 //!   off.
+//! * A job never succeeds with an unconfirmed result that an agent has signed in [`quarantine`].
 //! * A job never pays more than its quoted price, however often its shards are checked or computed again.
 //!
 //! `hub/docs/explanation/verification.md` describes the same rules for users.
@@ -42,7 +43,9 @@ pub mod builds;
 pub mod checkpoints;
 pub mod independence;
 pub mod jobs;
+pub mod open_disputes;
 pub mod pricing;
+pub mod quarantine;
 pub mod recall;
 pub mod results;
 pub mod retries;

@@ -5,7 +5,7 @@
 //! is the check's *answer*. To *recall* a result is to take it out of its job, so that its shard runs again. An
 //! *anchor* is an agent that the operator trusts.
 
-use super::{billing, independence, recall, sampling, spot_checks};
+use super::{billing, independence, quarantine, recall, sampling, spot_checks};
 use crate::adapter::Adapters;
 use crate::aggregation::{Outcome, SIGNATURE_WAIT, UnsignedResult};
 use crate::jobs::Progress;
@@ -110,7 +110,8 @@ pub fn signed(world: &mut World, agent: AgentId, results: &[UnsignedResult], ada
 fn is_unconfirmable(world: &World, result: &SignedResult) -> bool {
     let LeaseId { job, shard, .. } = result.lease;
     world.aggregation.partial_shards().cells_done(job, shard) > 0
-        && independence::needs_confirmation(world, (job, shard), result.agent)
+        && (quarantine::is_distrusted(world, result.agent)
+            || independence::needs_confirmation(world, (job, shard), result.agent))
 }
 
 /// Merges an agent's signed results into their jobs' running aggregates, and finishes the stages that they complete.

@@ -6,6 +6,7 @@
 //! of only some agents. A *decisive* result determines later stages or is its stage's only one.
 
 use super::independence::needs_confirmation;
+use super::quarantine::is_distrusted;
 use crate::adapter::{Adapters, Estimate, Reliance};
 use crate::random::Random;
 use crate::verification::{Candidate, SignedResult};
@@ -63,6 +64,12 @@ fn sample_stage(world: &mut World, results: &[(SignedResult, &[u8])], random: &m
         for result in whole_results.clone() {
             world.verification.spot_checks_mut().add_unconfirmed(*result);
         }
+    }
+    if is_distrusted(world, agent) {
+        for result in whole_results {
+            world.verification.spot_checks_mut().choose(Candidate::from(*result));
+        }
+        return;
     }
     let verification = &mut world.verification;
     // The share of this agent's results that are checked.

@@ -13,6 +13,9 @@
 //! `note_evidence(x)` makes event `x` the cause of the changes to trust levels that follow in the batch.
 
 use super::independence::{is_credible, is_independent_of};
+use super::quarantine::is_distrusted;
+use super::{open_disputes, recall};
+use crate::adapter::Adapters;
 use crate::rules::base::decider::Decider;
 use crate::rules::base::trust::sync_lease_limit;
 use crate::scheduler::LeaseEnd;
@@ -139,6 +142,9 @@ pub fn answered(world: &mut World, answer: SignedResult) {
         // are not counted again.
         world.jobs.count_wrong_results(job, 1);
     }
+    if was_awaited && world.verification.spot_checks().is_party(answer.agent) {
+        open_disputes::hold_jobs(world);
+    }
 }
 
 /// Closes the spot checks of confirmed results.
@@ -197,14 +203,20 @@ fn stage_of(world: &World, result: &SignedResult) -> (JobId, u16) {
     (job, world.jobs[job].stage_number_of(shard))
 }
 
-/// Closes spot checks that were given up without confirming or refuting their results. They count as missed, unless the
-/// job needs every result confirmed, in which case they are started again.
-pub fn abandoned(world: &mut World, e: &SpotCheckAbandoned) {
+/// Closes spot checks that were given up without confirming or refuting their results. They count as missed, with two
+/// exceptions: a quarantined agent's result is recalled, and a job that needs every result confirmed starts the check
+/// again.
+pub fn abandoned(world: &mut World, e: &SpotCheckAbandoned, adapters: &dyn Adapters) {
     world.verification.trust_mut().note_evidence(world.batch.index);
+    let mut distrusted = Vec::new();
     for shard in e.shards.iter() {
         let check = world.verification.spot_checks_mut().close(e.job, shard);
         // `origin` is the event that last made the check ready for an agent.
         world.batch.record_cause(check.origin);
+        if is_distrusted(world, check.result.agent) {
+            distrusted.push(check.result.agent);
+            continue;
+        }
         // A critical job needs every result confirmed, even an anchor's. Queue the result for a new spot check instead
         // of counting this one as missed.
         if world.jobs[e.job].is_critical() {
@@ -218,6 +230,9 @@ pub fn abandoned(world: &mut World, e: &SpotCheckAbandoned) {
             sync_lease_limit(world, check.result.agent);
         }
     }
+    for agent in distrusted {
+        recall::recall_results(world, agent, e.job, adapters);
+    }
     // An abandoned check no longer holds its stage back, and these may have been the last.
     try_finish_stage(world, e.job);
 }
@@ -225,9 +240,12 @@ pub fn abandoned(world: &mut World, e: &SpotCheckAbandoned) {
 /// Returns whether a job has to wait for spot checks before it moves on.
 pub fn is_awaiting_checks(world: &World, id: JobId) -> bool {
     let awaits_all = world.jobs[id].submitted.verify != Some(Verify::None);
+    let is_awaited =
+        |result: &SignedResult, is_required| awaits_all || is_required || is_distrusted(world, result.agent);
     let checks = world.verification.spot_checks();
-    checks.chosen().iter().any(|chosen| chosen.result.lease.job == id && (awaits_all || chosen.is_required))
-        || checks.of_job(id).any(|(_, check)| awaits_all || check.is_required)
+    checks.chosen().iter().any(|chosen| chosen.result.lease.job == id && is_awaited(&chosen.result, chosen.is_required))
+        || checks.of_job(id).any(|(_, check)| is_awaited(&check.result, check.is_required))
+        || open_disputes::holds_back(world, id)
 }
 
 /// Finishes a job's stage if all of its results have been merged, no spot check is outstanding, and no rerun stage has

@@ -121,15 +121,17 @@ pub fn quarantine_failing_agents(d: &mut Decider<'_>) {
 
 /// Promotes an agent if enough of its results in a row have been confirmed.
 ///
-/// An agent on probation becomes trusted, and a quarantined one goes back on probation unless it is suspended.
+/// An agent on probation becomes trusted, and a quarantined one goes back on probation unless it is suspended or
+/// [held](Reputation::is_held).
 pub(super) fn promote(d: &mut Decider<'_>, agent: AgentId) {
     let verification = &d.world.verification;
     let Reputation { trust_level, confirmed_in_row, is_suspended, .. } = verification.trust()[agent];
     let to = match trust_level {
+        // The dispute may yet be lost.
+        _ if verification.spot_checks().is_party(agent) => return,
         TrustLevel::Probation if confirmed_in_row >= verification.setting(TrustedAfter) => TrustLevel::Trusted,
-        TrustLevel::Quarantined if !is_suspended && confirmed_in_row >= verification.setting(ReleasedAfter) => {
-            TrustLevel::Probation
-        }
+        TrustLevel::Quarantined if is_suspended || verification.trust()[agent].is_held() => return,
+        TrustLevel::Quarantined if confirmed_in_row >= verification.setting(ReleasedAfter) => TrustLevel::Probation,
         _ => return,
     };
     d.emit(AgentReleased { agent, to, reason: TrustReason::Verified });

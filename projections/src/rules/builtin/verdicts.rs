@@ -23,8 +23,17 @@
 //! An agent that is proven wrong is removed. One that loses without proof is quarantined, and so is one that loses over
 //! a kind whose results depend on the build of its software. Either way, its results are recalled.
 //!
-//! If no further agent can be asked, the check is [abandoned](abandon). An anchor's result then wins the dispute, or
-//! else that of a majority if the check was required. Failing both, everyone in the dispute is quarantined.
+//! If no further agent can be asked, the check is [abandoned](abandon), and the first row that applies decides:
+//!
+//! | The results | Outcome |
+//! |---|---|
+//! | One is an anchor's | The anchor wins |
+//! | A majority agrees, and either it has several providers or all agents share one | The majority wins |
+//! | All but one side have lost a dispute before, and the job is not critical | That side wins |
+//! | Anything else | Everyone is quarantined. The job fails if the check was required, or if that changes nothing |
+//!
+//! So in a fleet of three, two against one settles a shard, unless the two are one provider's and the third is another
+//! provider's. A win of the first two sorts also *clears* the winners, if an earlier tie has put them into quarantine.
 //!
 //! An *anchor* is an agent that the operator trusts. An agent is *independent* of another if it is an anchor or belongs
 //! to another provider. A *required* check is one that the job waits for, and in which only an anchor or another
@@ -33,8 +42,8 @@
 //! answers. `agreeing_min` is the job's quorum.
 
 use super::independence::{is_credible, is_independent_of, provider_of};
-use super::trust;
 use super::verifiers::Eligibility;
+use super::{quarantine, trust};
 use crate::rules::base::decider::Decider;
 use crate::rules::base::jobs::fail;
 use crate::verification::{SignedResult, SpotCheck};
@@ -43,8 +52,8 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use forge_event::{
-    AbandonReason, AgentId, AgentProvenWrong, AgentQuarantined, AgentRemoved, Digest, EventIndex, Failure, LeaseId,
-    ProviderId, Runs, ShardVerified, SpotCheckAbandoned, TrustReason,
+    AbandonReason, AgentId, AgentProvenWrong, AgentQuarantined, AgentReleased, AgentRemoved, Digest, EventIndex,
+    Failure, LeaseId, ProviderId, Runs, ShardVerified, SpotCheckAbandoned, TrustLevel, TrustReason,
 };
 
 /// The number of providers that have to agree to prove a result wrong in a cluster without anchors.
@@ -70,13 +79,36 @@ enum Evidence {
     Suspicion,
 }
 
+/// Returns whether an agent that is independent enough has matched the checked result.
+fn has_valid_verifier(world: &World, check: &SpotCheck) -> bool {
+    check.confirmations().any(|verifier| {
+        is_credible(world, verifier.agent)
+            && if check.is_required {
+                is_independent_of(world, verifier.agent, check.result.agent)
+            } else {
+                quarantine::accepts_verifier(world, &check.result, verifier.agent)
+            }
+    })
+}
+
+/// Returns whether the agents that have returned `digest` could be one provider's attempt to frame another: they all
+/// have the same provider, none is an anchor, and some agent in the check has another provider.
+fn may_be_framing(world: &World, check: &SpotCheck, digest: Digest) -> bool {
+    let provider = |result: &SignedResult| provider_of(world, result.agent);
+    let side = || check.results().filter(|result| result.digest == digest);
+    BTreeSet::from_iter(side().map(provider)).len() == 1
+        && !side().any(|result| world.agents.is_anchor(result.agent))
+        && BTreeSet::from_iter(check.results().map(provider)).len() > 1
+}
+
 /// Decides whether the answers so far confirm a result, settle a dispute, or leave the check open.
 fn verdict(world: &World, check: &SpotCheck) -> Verdict {
     let agreeing_min = world.jobs[check.result.lease.job].agreeing_min();
     if !check.is_disputed() {
         // An agent that has been removed or suspended since it was asked confirms nothing.
         let verifiers = check.results().filter(|result| is_credible(world, result.agent));
-        return if verifiers.count() < agreeing_min { Verdict::Open } else { Verdict::Confirmed };
+        let is_confirmed = verifiers.count() >= agreeing_min && has_valid_verifier(world, check);
+        return if is_confirmed { Verdict::Confirmed } else { Verdict::Open };
     }
 
     let mut votes: BTreeMap<Digest, Vec<AgentId>> = BTreeMap::new();
@@ -167,19 +199,36 @@ fn confirm(d: &mut Decider<'_>, mut checks: Vec<Arc<SpotCheck>>) {
 fn settle(d: &mut Decider<'_>, check: &Arc<SpotCheck>, correct: Digest, evidence: Evidence) {
     let LeaseId { job, shard, .. } = check.result.lease;
     demote_losers(d, check, correct, evidence);
+    clear_winners(d, check, correct);
     // The check is closed last, because that may finish the stage, which has to wait for the rechecks caused above. If
     // the checked result has just been recalled, its check is closed already.
     if d.world.verification.spot_checks().get(job, shard).is_none() {
         return;
     }
-    let is_valid_verifier =
-        |verifier: &SignedResult| !check.is_required || is_independent_of(&d.world, verifier.agent, check.result.agent);
-    if check.result.digest == correct && check.confirmations().any(is_valid_verifier) {
+    if check.result.digest == correct && has_valid_verifier(&d.world, check) {
         confirm(d, alloc::vec![check.clone()]);
     } else {
-        // The check is still open but cannot confirm its result, so close it as abandoned. Either the result is an
-        // anchor's that nobody has matched, or its agent was removed earlier, so this verdict recalled nothing.
+        // The check is still open but cannot confirm its result, so close it as abandoned. Either no suitable agent
+        // has matched the result, or its agent was removed earlier, so this verdict recalled nothing.
         d.emit(SpotCheckAbandoned { job, shards: Runs::one(shard), reason: AbandonReason::Unanswered });
+    }
+}
+
+/// Releases the agents that an unsettled dispute has put into quarantine, if they have now returned the `correct` result
+/// together with another agent, and cannot have arranged that among one provider's agents.
+fn clear_winners(d: &mut Decider<'_>, check: &SpotCheck, correct: Digest) {
+    let winners = Vec::from_iter(check.results().filter(|result| result.digest == correct).map(|result| result.agent));
+    if winners.len() < 2
+        || d.world.jobs[check.result.lease.job].is_critical()
+        || may_be_framing(&d.world, check, correct)
+    {
+        return;
+    }
+    for agent in winners {
+        let reputation = &d.world.verification.trust()[agent];
+        if reputation.is_contradicted() && !reputation.is_suspended {
+            d.emit(AgentReleased { agent, to: TrustLevel::Probation, reason: TrustReason::Cleared });
+        }
     }
 }
 
@@ -216,33 +265,47 @@ fn demote_losers(d: &mut Decider<'_>, check: &SpotCheck, correct: Digest, eviden
         } else {
             // `Refuted` means that an anchor has contradicted a reproducible result. Unlike `Outvoted`, it also makes
             // the agent forfeit its held earnings.
-            let reason = if by_anchor && is_reproducible { TrustReason::Refuted } else { TrustReason::Outvoted };
+            let reason = match (is_reproducible, by_anchor) {
+                (true, true) => TrustReason::Refuted,
+                (true, false) => TrustReason::Outvoted,
+                (false, _) => TrustReason::Inconclusive,
+            };
             d.emit(AgentQuarantined { agent, reason });
         }
     }
 }
 
-/// Gives up a spot check that no further agent can carry out.
-///
-/// If the agents so far have disagreed, the result of an anchor (an agent that the operator trusts) wins. Without an
-/// anchor, a majority of providers wins if the result had to be confirmed. Failing that, every agent that took part is
-/// quarantined.
+/// Returns the result of an anchor, or else that of a majority which cannot be framing another provider.
+pub(super) fn prevailing_result(world: &World, check: &SpotCheck) -> Option<Digest> {
+    if let Some(of_anchor) = check.results().find(|result| world.agents.is_anchor(result.agent)) {
+        return Some(of_anchor.digest);
+    }
+    let majority_count = world.jobs[check.result.lease.job].agreeing_min().max(check.results().count() / 2 + 1);
+    check.results().map(|result| result.digest).find(|digest| {
+        check.results().filter(|result| result.digest == *digest).count() >= majority_count
+            && !may_be_framing(world, check, *digest)
+    })
+}
+
+/// Returns a result if all that differ from it come from agents that have lost a dispute before. Such an agent must not
+/// take a healthy one into quarantine with it.
+pub(super) fn only_believed_result(world: &World, check: &SpotCheck) -> Option<Digest> {
+    let is_believed = |result: &&SignedResult| {
+        is_credible(world, result.agent) && !world.verification.trust()[result.agent].has_lost_dispute()
+    };
+    let believed = BTreeSet::from_iter(check.results().filter(is_believed).map(|result| result.digest));
+    if believed.len() == 1 { believed.first().copied() } else { None }
+}
+
+/// Gives up a spot check that no further agent can carry out, and settles its dispute if that is possible. Otherwise
+/// every agent in the dispute is quarantined.
 pub(super) fn abandon(d: &mut Decider<'_>, check: &Arc<SpotCheck>, reason: AbandonReason) {
     let is_disputed = check.is_disputed();
-    if is_disputed && let Some(anchor) = check.results().find(|result| d.world.agents.is_anchor(result.agent)) {
-        return settle(d, check, anchor.digest, Evidence::Suspicion);
-    }
     let world = &*d.world;
     let LeaseId { job, shard, .. } = check.result.lease;
-    let majority_count = world.jobs[job].agreeing_min().max(check.results().count() / 2 + 1);
-    let has_majority = |result: &&SignedResult| {
-        check.results().filter(|other| other.digest == result.digest).count() >= majority_count
-    };
-    if is_disputed
-        && check.is_required
-        && let Some(majority) = check.results().find(has_majority)
-    {
-        return settle(d, check, majority.digest, Evidence::Suspicion);
+    let by_record = || only_believed_result(world, check).filter(|_| !world.jobs[job].is_critical());
+    if is_disputed && let Some(correct) = prevailing_result(world, check).or_else(by_record) {
+        return settle(d, check, correct, Evidence::Suspicion);
     }
     // Unanswered checks suggest that the shard cannot be recomputed only if an anchor or several providers were asked.
     // Otherwise a single provider could fail a job just by staying silent.
@@ -251,16 +314,24 @@ pub(super) fn abandon(d: &mut Decider<'_>, check: &Arc<SpotCheck>, reason: Aband
             .asked
             .iter()
             .any(|id| world.agents[*id].anchor || world.agents[*id].provider != world.agents[check.asked[0]].provider);
-    // The job fails if a result that needs confirmation is in doubt, or if the job allows no unconfirmed result.
-    let is_fatal = check.is_required && (is_disputed || is_irreproducible || world.jobs[job].is_critical());
+    // Nothing shows which side of a dispute is wrong, so all of its agents are quarantined, unless they are already.
+    let is_reproducible = world.jobs[job].is_reproducible();
+    let is_unaffected = |agent: &AgentId| {
+        let reputation = &world.verification.trust()[*agent];
+        if is_reproducible { reputation.is_held() || reputation.is_removed() } else { reputation.is_suspect() }
+    };
+    let parties = check.results().map(|result| result.agent);
+    let quarantined = Vec::from_iter(parties.filter(|agent| is_disputed && !is_unaffected(agent)));
+    // The job fails if a result that needs confirmation is in doubt, or if the job allows no unconfirmed result. It also
+    // fails if the same agents would only disagree again.
+    let is_fatal = check.is_required && (is_disputed || is_irreproducible || world.jobs[job].is_critical())
+        || is_disputed && quarantined.is_empty();
     d.emit(SpotCheckAbandoned { job, shards: Runs::one(shard), reason });
     if is_fatal {
         fail(d, job, Failure::Unconfirmed);
     }
-    // Nothing shows which side of the dispute is wrong, so all of its agents are quarantined.
-    for &SignedResult { agent, .. } in check.results() {
-        if is_disputed && !d.world.verification.trust().is_removed(agent) {
-            d.emit(AgentQuarantined { agent, reason: TrustReason::Contradicted });
-        }
+    let reason = if is_reproducible { TrustReason::Contradicted } else { TrustReason::Inconclusive };
+    for agent in quarantined {
+        d.emit(AgentQuarantined { agent, reason });
     }
 }

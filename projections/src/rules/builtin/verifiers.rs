@@ -17,8 +17,9 @@
 //! An agent's *window* is the number of short shards that it may hold at once. A *withheld* agent is kept free for the
 //! rest of the batch, for work that does not fit yet. A shard's *demand* is what it requires of an agent.
 
-use super::independence::{available, demand_of_check, is_independent_of, provider_of};
-use super::verdicts::{abandon, judge_answers};
+use super::independence::{available, demand_of_check, is_credible, is_independent_of, provider_of};
+use super::quarantine::{is_distrusted, needs_independent_verifier};
+use super::verdicts::{abandon, judge_answers, prevailing_result};
 use crate::demand::Demand;
 use crate::random::Random;
 use crate::rules::base::decider::Decider;
@@ -30,7 +31,7 @@ use alloc::borrow::Cow;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use forge_event::{
-    AbandonReason, AgentId, AttemptNumber, JobId, ProviderId, Resources, Role, Runs, ShardIndex, Verify,
+    AbandonReason, AgentId, AttemptNumber, JobId, LeaseId, ProviderId, Resources, Role, Runs, ShardIndex, Verify,
 };
 
 /// Each event batch tries to assign this many of the oldest waiting spot checks, plus a random sample of the same size.
@@ -165,14 +166,27 @@ pub fn assign_spot_checks(d: &mut Decider<'_>, is_wanted: impl Fn(JobId) -> bool
 /// free capacity.
 pub fn awaited_by(world: &World, check: &SpotCheck) -> Vec<AgentId> {
     let mut eligibility = Eligibility::of(world, check);
-    // As in `choose`, a required check settles for an agent that is not fresh only if there is no other.
-    eligibility.wants_fresh = check.is_required;
-    if !world.agents.connected().any(|id| eligibility.allows(id)) {
-        eligibility.wants_fresh = false;
+    // As in `choose`, the circle widens only while it has no agent.
+    for circle in [Circle::Preferred, Circle::Eligible, Circle::TieBreakers] {
+        eligibility.circle = circle;
+        if world.agents.connected().any(|id| eligibility.allows(id)) {
+            break;
+        }
     }
     let awaits_anchor = eligibility.awaits_anchor();
     let is_awaited = |id: &AgentId| eligibility.allows(*id) && (!awaits_anchor || world.agents[*id].anchor);
     world.agents.connected().filter(is_awaited).collect()
+}
+
+/// The agents among which a verifier is sought. Each circle is searched only if those before it have no agent at all.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Circle {
+    /// Leaves out quarantined agents and, for a required check, the providers that have already been asked. Either
+    /// could use up the check's limited attempts by never answering.
+    Preferred,
+    Eligible,
+    /// For a required check whose dispute no side has won, a second agent of each provider that has voted.
+    TieBreakers,
 }
 
 /// Decides which agents may carry out a spot check.
@@ -180,17 +194,20 @@ pub(in crate::rules) struct Eligibility<'w> {
     world: &'w World,
     check: &'w SpotCheck,
     demand: Cow<'w, Demand>,
-    /// Whether to skip quarantined agents, and providers that have already been asked to do this spot check. Either
-    /// could use up the check's limited attempts by never answering.
-    wants_fresh: bool,
+    circle: Circle,
+    /// Whether the result is a quarantined agent's that only an independent agent can confirm.
+    needs_independence: bool,
     /// Whether none of the job's other checks is queued.
     may_queue: bool,
 }
 
 impl<'w> Eligibility<'w> {
     pub fn of(world: &'w World, check: &'w SpotCheck) -> Self {
-        let demand = demand_of_check(world, check.result.lease.job, check.result.lease.shard);
-        Eligibility { world, check, demand, wants_fresh: false, may_queue: false }
+        let LeaseId { job, shard, .. } = check.result.lease;
+        let demand = demand_of_check(world, job, shard);
+        let needs_independence =
+            !check.is_disputed() && needs_independent_verifier(world, (job, shard), check.result.agent);
+        Eligibility { world, check, demand, circle: Circle::Eligible, needs_independence, may_queue: false }
     }
 
     /// Returns whether an agent may carry out the spot check. Its free capacity is not considered.
@@ -206,17 +223,37 @@ impl<'w> Eligibility<'w> {
 
     /// Like [`Eligibility::allows`], but ignores whether the agent is offline or draining.
     fn allows_once_connected(&self, id: AgentId) -> bool {
-        let Eligibility { world, check, demand, wants_fresh, .. } = self;
-        if check.is_required {
-            // A required check may go to a quarantined agent, or to the same provider again, if there is no fresh
-            // agent. A lease limit of 0 means that the agent is suspended or removed.
-            let is_fresh = !world.verification.trust()[id].is_suspect()
-                && check.asked.iter().all(|asked| is_independent_of(world, id, *asked));
-            return (is_fresh || !wants_fresh)
-                && self.can_vote(id)
-                && world.scheduler.fleet().meets(id, demand)
-                && world.verification.trust()[id].lease_limit() > 0;
+        let Eligibility { world, check, demand, .. } = self;
+        let is_in_circle = if check.is_required { self.suits_required_check(id) } else { self.suits_other_check(id) };
+        is_in_circle && is_credible(world, id) && world.scheduler.fleet().meets(id, demand)
+    }
+
+    /// Returns whether an agent is in the circle, for a check in which only an independent agent can confirm the result.
+    fn suits_required_check(&self, id: AgentId) -> bool {
+        let Eligibility { world, check, .. } = self;
+        match self.circle {
+            Circle::Preferred => {
+                !is_distrusted(world, id)
+                    && check.asked.iter().all(|asked| is_independent_of(world, id, *asked))
+                    && self.can_vote(id)
+            }
+            Circle::Eligible => self.can_vote(id),
+            Circle::TieBreakers => {
+                let mut siblings =
+                    check.results().filter(|result| provider_of(world, result.agent) == provider_of(world, id));
+                check.is_disputed()
+                    && siblings.nth(1).is_none()
+                    && !world.jobs[check.result.lease.job].is_critical()
+                    && check.results().all(|result| result.agent != id)
+                    && !world.verification.trust()[id].has_lost_dispute()
+            }
         }
+    }
+
+    /// Returns whether an agent is in the circle, for a check that is not required.
+    fn suits_other_check(&self, id: AgentId) -> bool {
+        let Eligibility { world, check, .. } = self;
+        let author = check.result.agent;
         let may_be_asked = match check.asked.iter().filter(|asked| **asked == id).count() {
             0 => true,
             // An agent is normally asked only once. An anchor that has not answered a disputed check is asked again,
@@ -226,10 +263,16 @@ impl<'w> Eligibility<'w> {
             }
             _ => false,
         };
-        may_be_asked
-            && id != check.result.agent
-            && world.scheduler.fleet().meets(id, demand)
-            && !world.verification.trust()[id].is_suspect()
+        // An agent that has only been contradicted is as likely to be healthy as not. Any other quarantined agent is
+        // asked only to confirm a result that would otherwise be discarded.
+        let is_fit = match self.circle {
+            _ if !is_distrusted(world, id) => true,
+            Circle::Preferred => false,
+            Circle::Eligible | Circle::TieBreakers => {
+                world.verification.trust()[id].is_contradicted() || is_distrusted(world, author) && !check.is_disputed()
+            }
+        };
+        may_be_asked && is_fit && id != author && (!self.needs_independence || is_independent_of(world, id, author))
     }
 
     /// Returns whether an agent's result would count in the spot check of a result that has to be confirmed
@@ -260,22 +303,20 @@ impl<'w> Eligibility<'w> {
 
 /// Finds an agent for a spot check. `pending` has the assignments of this event batch that are not in the state yet.
 ///
-/// If the result has to be confirmed, the search first skips providers that have already been asked, and then includes
-/// them. `eligibility.wants_fresh` is left at the value of the last search.
+/// `eligibility.circle` is left at the value of the last search.
 fn choose(d: &Decider<'_>, eligibility: &mut Eligibility<'_>, pending: &Pending) -> VerifierSearch {
     let world = eligibility.world;
     let check = eligibility.check;
     let job = eligibility.check.result.lease.job;
-    if !check.is_required {
-        return find(d, eligibility, pending);
-    }
-    // Prefer an agent that is independent of those already asked, and then accept any whose vote counts.
-    for wants_fresh in [true, false] {
-        eligibility.wants_fresh = wants_fresh;
+    for circle in [Circle::Preferred, Circle::Eligible] {
+        eligibility.circle = circle;
         let found = find(d, eligibility, pending);
         if !matches!(found, VerifierSearch::None) {
             return found;
         }
+    }
+    if !check.is_required {
+        return VerifierSearch::None;
     }
     // No agent can take the check now. Wait for an absent one that could, unless an anchor's result suffices.
     let has_anchor = check.results().any(|result| world.agents.is_anchor(result.agent));
@@ -285,7 +326,14 @@ fn choose(d: &Decider<'_>, eligibility: &mut Eligibility<'_>, pending: &Pending)
     }
     // A critical job waits for a verifier however long that takes, unless the check is disputed.
     let must_wait = absent.is_some() || (world.jobs[job].is_critical() && !check.is_disputed());
-    if must_wait { VerifierSearch::Busy } else { VerifierSearch::None }
+    if must_wait {
+        return VerifierSearch::Busy;
+    }
+    if prevailing_result(world, check).is_some() {
+        return VerifierSearch::None;
+    }
+    eligibility.circle = Circle::TieBreakers;
+    find(d, eligibility, pending)
 }
 
 /// Searches for an eligible agent with room for a check. Providers that have not computed the shard yet are preferred,

@@ -17,16 +17,14 @@
 use super::{recall, verdicts, verifiers};
 use crate::jobs::{Dispute, DisputedResult, ExcludedAgent};
 use crate::judge::{OutcomeKind, Penalty, TrackRecord};
-use crate::rules::base::agents::restart_absence;
+use crate::rules::base::agents::{is_predecessor, restart_absence};
 use crate::rules::base::candidates::candidates_for;
 use crate::rules::base::decider::Decider;
 use crate::world::World;
 use alloc::borrow::Cow;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
-use forge_event::{
-    AgentExcluded, AgentId, AgentJoined, AgentReadmitted, DurationMs, EventIndex, JobId, LeaseId, TaskSettled,
-};
+use forge_event::{AgentExcluded, AgentId, AgentJoined, AgentReadmitted, DurationMs, JobId, LeaseId, TaskSettled};
 
 /// Once a task has its final result, records which other agents that result contradicts: those whose attempt ended
 /// without a result and, if the task has succeeded, those on which it failed.
@@ -248,23 +246,11 @@ fn restrict(world: &mut World, id: JobId, agent: AgentId) {
 
 /// Passes the restrictions of an agent that has left on to a new agent on the same machine.
 ///
-/// An ephemeral agent gets a new ID whenever it starts, but its machine is as faulty as before. A machine is recognised
-/// by its provider and its host name. Agents choose their own host names, and several may share one. So only an agent
-/// that has enrolled after the other had left inherits from it, and each restriction passes on only once.
+/// An ephemeral agent gets a new ID whenever it starts, but its machine is as faulty as before. Several machines may
+/// share a host name, so each restriction passes on only once.
 pub fn inherit_restrictions(world: &mut World, e: &AgentJoined) {
-    if e.epoch != 1 || e.capabilities.host.is_empty() {
-        return;
-    }
-    // An agent's ID is the index of the event that enrolled it.
-    let enrolled = EventIndex(e.agent.0);
-    let is_predecessor = |id: &AgentId| {
-        let agent = &world.agents[*id];
-        agent.provider == world.agents[e.agent].provider
-            && agent.capabilities.host == e.capabilities.host
-            && agent.lost.is_some_and(|lost| lost.index < enrolled)
-    };
     let unclaimed = world.scheduler.fleet().all_outvotes().filter(|(_, _, outvoted)| !outvoted.is_inherited);
-    let predecessor = unclaimed.map(|(_, agent, _)| agent).find(is_predecessor);
+    let predecessor = unclaimed.map(|(_, agent, _)| agent).find(|id| is_predecessor(world, *id, e));
     if let Some(predecessor) = predecessor {
         world.scheduler.fleet_mut().pass_on_outvotes(predecessor, e.agent);
         restart_absence(world, predecessor);

@@ -10,7 +10,7 @@ use crate::cluster::Now;
 use crate::verification::SpotChecks;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
-use forge_event::{AgentId, EventIndex, ShardId, TrustLevelRequested, TrustReason};
+use forge_event::{AgentId, EventIndex, ProviderId, ShardId, TrustLevelRequested, TrustReason};
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct PendingWork {
@@ -21,6 +21,8 @@ pub(super) struct PendingWork {
     /// The last `agent.proven_wrong` event and its shard.
     pub proof: Option<(EventIndex, ShardId)>,
     arrivals: BTreeMap<AgentId, EventIndex>,
+    /// New agents, each with the quarantined agent that it replaces on the same machine.
+    heirs: Vec<(AgentId, AgentId)>,
     requests: Vec<(EventIndex, TrustLevelRequested)>,
     last_evidence: Option<EventIndex>,
 }
@@ -49,6 +51,23 @@ impl Trust {
 
     pub(crate) fn arrivals(&self) -> Vec<AgentId> {
         self.pending_work.arrivals.keys().copied().collect()
+    }
+
+    /// Notes that the agent `heir`, which has connected in the event `joined`, inherits a quarantine.
+    pub(crate) fn note_heir(
+        &mut self,
+        (provider, predecessor): (ProviderId, AgentId),
+        heir: AgentId,
+        joined: EventIndex,
+    ) {
+        self.without_heir.remove(&(provider, predecessor));
+        self.pending_work.heirs.push((heir, predecessor));
+        self.note_evidence(joined);
+    }
+
+    /// Returns the agents that inherit a quarantine in this event batch, each with its predecessor.
+    pub(crate) fn heirs(&self) -> Vec<(AgentId, AgentId)> {
+        self.pending_work.heirs.clone()
     }
 
     pub(crate) fn request_level(&mut self, e: &TrustLevelRequested, index: EventIndex) {

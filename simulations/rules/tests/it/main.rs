@@ -7,4 +7,5 @@ mod pools;
 mod scale;
 mod scheduling;
 mod sharing;
+mod small_fleets;
 mod warm_workers;

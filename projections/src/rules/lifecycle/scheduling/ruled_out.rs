@@ -71,6 +71,7 @@ fn describe(objection: Objection) -> &'static str {
         Objection::OtherClass => "had a CPU class or GPU model on which the task's result could not be compared",
         Objection::Unsettled => "waiting for other agents to check its earlier results",
         Objection::OtherBuilds => "lacked the software build that the job had to use",
+        Objection::Unconfirmable => "quarantined, and no other agent could have confirmed its result",
         Objection::LeavesTooSoon => "about to shut down",
         Objection::AvoidedUntil(_) => "had just failed this shard",
         Objection::CrashWouldNotCount => {
