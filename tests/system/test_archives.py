@@ -83,9 +83,15 @@ def saved(hub, job, folder, options=""):
 def test_archive_of_a_command_is_what_save_writes(hub, name, tmp_path):
     script, spec = COMMANDS[name]
     job = hub.api.run(sweep(script, **spec), "failed" if "failure" in name else "succeeded")["id"]
-    files = unpacked(hub.api, f"/v1/jobs/{job}/archive", tmp_path / "archive")
+    path = f"/v1/jobs/{job}/archive"
+    if "failure" in name:
+        refusal = hub.api.get(path)
+        assert (refusal.status, refusal.json["code"]) == (409, "no_result")
+        assert hub.api.get(f"{path}?tasks=0-2").status == 200
+        path += "?partial=true"
+    files = unpacked(hub.api, path, tmp_path / "archive")
     assert files and files == saved(hub, job, tmp_path / "saved")
-    warning = hub.api.get(f"/v1/jobs/{job}/archive").headers["Forge-Warning"]
+    warning = hub.api.get(path).headers["Forge-Warning"]
     assert bool(warning) == ("failure" in name or name == "version control"), warning
     if "failure" in name:
         files = unpacked(hub.api, f"/v1/jobs/{job}/archive?failed=true", tmp_path / "failed")
@@ -109,7 +115,10 @@ def test_only_finished_tasks_are_archived(hub, tmp_path):
         assert hub.api.get(f"/v1/jobs/{job}/archive{query}").json["code"] == "not_finished"
     assert hub.api.get(f"/v1/jobs/{job}/archive?tasks=3").status == 404
     assert set(unpacked(hub.api, f"/v1/jobs/{job}/archive?tasks=1", tmp_path)) == {"n-2", "n-2/out"}
+    so_far = unpacked(hub.api, f"/v1/jobs/{job}/archive?partial=true", tmp_path / "so-far")
+    assert set(so_far) == {"n-1", "n-1/out", "n-2", "n-2/out"}
     hub.api.send("POST", f"/v1/jobs/{job}/cancel")
+    assert hub.api.get(f"/v1/jobs/{job}/archive").json["code"] == "no_result"
 
 
 def test_archive_that_is_cut_off_anywhere_does_not_unpack(hub):

@@ -227,6 +227,11 @@ async fn jobs_report_wrong_results_and_later_verdicts_against_their_agents() {
         (&job["result"]["recalled_index"], &job["result"]["assurance"]),
         (&job["updated_index"], &json!("none"))
     );
+    for part in ["result", "archive"] {
+        assert_eq!(client.get(&format!("{path}/{part}")).await.is(409).problem(), "recalled", "{part}");
+    }
+    let document = client.get(&format!("{path}/result?partial=true")).await.is(200);
+    assert_eq!(document.text("kind"), "monte_carlo");
     client.post(&format!("{path}/retry"), json!({})).await.is(201);
 }
 

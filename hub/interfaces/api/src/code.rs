@@ -125,11 +125,14 @@ codes! {
         "The object's current state does not allow this operation. For example, a job that has succeeded can no longer be cancelled. `detail` names the state. Read the object again to see what has happened to it."
         "cancel: job already succeeded at index 1907";
     NotFinished "not_finished" 409 no "Job not finished"
-        "The job is still queued or running, so it has no result yet. Wait for it to finish, for example with `GET /v1/jobs/{id}?wait=60s`, and then request the result again."
+        "The job is still queued or running, so it has no result yet. Wait for it to finish, for example with `GET /v1/jobs/{id}?wait=60s`, and then request the result again. For the outputs of the tasks that have finished so far, request the archive with `partial=true`."
         "job j1842 is running";
     NoResult "no_result" 409 no "Job has no result"
-        "The job failed or was cancelled. Its `error` field has the reason. If it is a job of your own programs, the tasks that succeeded still have their results, and `forge job retry` runs the others again."
+        "The job failed or was cancelled. Its `error` field has the reason. If it is a job of your own programs, the tasks that succeeded still have their results, which the archive delivers with `partial=true`, and `forge job retry` runs the others again."
         "job j1842 was cancelled: wrong seed";
+    Recalled "recalled" 409 no "Results recalled"
+        "The job's results, or its inputs, came from an agent that was later found to be wrong. Its `recall` field says why. Run the job again with `forge job retry`, or add `partial=true` to get the results as they are."
+        "job j1842 was recalled: it contains unchecked results from an agent that was later proven wrong";
     QuotaExceeded "quota_exceeded" 409 no "Quota exceeded"
         "The request exceeds the project's available credits, one of its quotas (credits, blobs, accumulator memory or uploads), or the job's own `max_credits`. `detail` has the figures. Reduce the request, raise the limit with `forge project set`, or add credits."
         "the job needs 21.000000 credits; the project has 9.750000 available";

@@ -34,6 +34,7 @@ pub mod code;
 pub mod compatibility;
 pub mod convergence;
 pub mod csv;
+pub mod delivery;
 pub mod dependency;
 pub mod discarded;
 pub mod dispute;

@@ -20,6 +20,7 @@ use axum::extract::{FromRequestParts, RawPathParams};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::response::Response;
+use forge_api::delivery::Wanted;
 use forge_api::{Code, Problem, fields, fingerprint, key, shorthand};
 use forge_event::{
     Credential, Digest, Event, EventIndex, Permission, ProjectId, Reach, RequestOrigin, Scope, UserRole,
@@ -219,6 +220,11 @@ impl ApiRequest {
         parse: impl FnOnce(&str) -> Result<T, E>,
     ) -> Result<Option<T>, ApiError> {
         self.parameter(name).map(parse).transpose().map_err(|error| Problem::bad_parameter(name, error).into())
+    }
+
+    /// Returns how much of a job's results the request wants: anything if it has `partial=true`, and otherwise `usual`.
+    pub fn wanted(&self, usual: Wanted) -> Result<Wanted, ApiError> {
+        Ok(usual.or_anything_if(self.parse_parameter("partial", str::parse::<bool>)? == Some(true)))
     }
 
     /// Returns the key's scopes and its user's role, which together decide its permissions.

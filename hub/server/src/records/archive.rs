@@ -12,6 +12,7 @@ use super::tasks::{Rows, TaskTable};
 use crate::budget::Meter;
 use crate::requester::Requester;
 use crate::storage::blobs::View;
+use forge_api::delivery::Wanted;
 use forge_api::readable::counted;
 use forge_api::saving::{parents, unnamed_version_control};
 use forge_api::{Code, Problem};
@@ -52,10 +53,10 @@ fn memory_bytes(entry: &TreeEntry) -> usize {
 /// Lists the result document and the output files of a job of a built-in kind.
 ///
 /// # Errors
-/// If the job has not succeeded, or its document cannot be read.
-pub async fn of_result(requester: &Requester, job: &JobSnapshot) -> Result<Listing, Problem> {
+/// If the job has no result that is `wanted`, or its document cannot be read.
+pub async fn of_result(requester: &Requester, job: &JobSnapshot, wanted: Wanted) -> Result<Listing, Problem> {
     let id = job.get().id;
-    let result = job.get().result()?;
+    let result = job.get().result(wanted)?;
     let hub = requester.hub.clone();
     let list_files = move |view: View<'_>, meter: &Meter| {
         let finished = FinishedJob::read(&hub, id).map_err(blob_problem)?;
@@ -81,16 +82,21 @@ pub async fn of_result(requester: &Requester, job: &JobSnapshot) -> Result<Listi
 /// Lists the outputs of a job's tasks, or of those in a range.
 ///
 /// # Errors
-/// If one of those tasks has not finished, if there are too many outputs, or if two of them have the same path.
+/// If the outputs are less than is `wanted`, if there are too many, or if two of them have the same path.
 pub async fn of_tasks(
     requester: &Requester,
     job: &JobSnapshot,
     range: Option<RangeInclusive<u32>>,
     is_failed_only: bool,
+    wanted: Wanted,
 ) -> Result<Listing, Problem> {
     let table = TaskTable::of(job)?;
     let id = table.id;
-    let is_partly_available = range.is_some() && table.count() > 0 && !table.job.withholds_results();
+    // The files of failed tasks serve to find out what went wrong, and nobody takes them for the job's results.
+    if !is_failed_only {
+        job.get().check_delivery(wanted)?;
+    }
+    let is_partly_available = wanted != Wanted::Whole && table.count() > 0 && !table.job.withholds_results();
     if !table.is_final && !is_partly_available {
         let detail = format!("job {id} is {}", table.job.reported_state().name());
         return Err(Problem::new(Code::NotFinished, detail).with_fix(format!("wait with GET /v1/jobs/{id}?wait=60s")));
@@ -106,11 +112,11 @@ pub async fn of_tasks(
         }
     }
     let selection = Selection { tasks, is_failed_only };
-    table.query(requester, move |rows| list_outputs(rows, &selection)).await
+    table.query(requester, move |rows| list_outputs(rows, &selection, wanted)).await
 }
 
-fn list_outputs(rows: Rows<'_>, selection: &Selection) -> Result<Listing, Problem> {
-    let mut omissions = Vec::from_iter(omitted_tasks(rows, selection)?);
+fn list_outputs(rows: Rows<'_>, selection: &Selection, wanted: Wanted) -> Result<Listing, Problem> {
+    let mut omissions = Vec::from_iter(omitted_tasks(rows, selection, wanted)?);
     let mut entries = Vec::new();
     let mut bytes = 0;
     let mut unsafe_count = 0;
@@ -142,8 +148,8 @@ fn list_outputs(rows: Rows<'_>, selection: &Selection) -> Result<Listing, Proble
 /// succeeded, or if only failed tasks were selected.
 ///
 /// # Errors
-/// If one of the selected tasks has not finished yet.
-fn omitted_tasks(rows: Rows<'_>, selection: &Selection) -> Result<Option<String>, Problem> {
+/// If one of the selected tasks has not finished yet, unless anything is `wanted`.
+fn omitted_tasks(rows: Rows<'_>, selection: &Selection, wanted: Wanted) -> Result<Option<String>, Problem> {
     let task_count = selection.tasks.end - selection.tasks.start;
     let mut finished_count = 0;
     let mut succeeded_count = 0;
@@ -153,6 +159,9 @@ fn omitted_tasks(rows: Rows<'_>, selection: &Selection) -> Result<Option<String>
     }
     if finished_count < task_count && !rows.table.is_final {
         let detail = format!("only {finished_count} of {} have finished", counted(task_count, "task"));
+        if wanted == Wanted::Anything {
+            return Ok(Some(format!("{detail}, and {succeeded_count} of those succeeded")));
+        }
         return Err(Problem::new(Code::NotFinished, detail));
     }
     if selection.is_failed_only || succeeded_count == task_count {

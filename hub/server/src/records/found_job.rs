@@ -2,6 +2,7 @@
 
 use crate::bodies;
 use crate::handle::Hub;
+use forge_api::delivery::{Shortfall, Wanted};
 use forge_api::job::Job;
 use forge_api::running::RunningShards;
 use forge_api::{Code, Problem};
@@ -53,14 +54,27 @@ impl FoundJob<'_> {
         bodies::with_details(self.status(), self.id, self.record, self.world, self.hub.adapters())
     }
 
+    /// Checks that the job's results may be delivered to a request. Every operation that delivers them calls this.
+    ///
+    /// # Errors
+    /// 409 if they are less than is `wanted`.
+    pub fn check_delivery(self, wanted: Wanted) -> Result<(), Problem> {
+        let is_recalled = self.world.verification.recalled_at(self.record).is_some();
+        match Shortfall::of(self.record.state, is_recalled, wanted) {
+            Some(shortfall) => Err(shortfall.problem(&self.status())),
+            None => Ok(()),
+        }
+    }
+
     /// Returns the job's result.
     ///
     /// # Errors
-    /// If the job has not succeeded.
-    pub fn result(self) -> Result<JobResult, Problem> {
+    /// If the job has not succeeded, or if its result has been recalled and such a result is not `wanted`.
+    pub fn result(self, wanted: Wanted) -> Result<JobResult, Problem> {
         let FoundJob { id, record: job, .. } = self;
         match job.state {
             JobState::Succeeded => {
+                self.check_delivery(wanted)?;
                 job.result.clone().ok_or_else(|| Problem::new(Code::Internal, Code::Internal.example()))
             }
             JobState::Failed | JobState::Cancelled => {

@@ -8,6 +8,7 @@ use crate::storage::blobs::Owner;
 use axum::extract::Path;
 use axum::http::{HeaderName, StatusCode, header};
 use forge_api::blob::WARNING_HEADER;
+use forge_api::delivery::Wanted;
 use forge_api::file;
 use forge_event::Permission;
 use std::ops::RangeInclusive;
@@ -18,29 +19,34 @@ use std::ops::RangeInclusive;
 /// built-in kind, it has the result document as `JOB.json`, and the files that the document names. What tasks have
 /// printed is not included. Unpack the archive into an empty folder.
 ///
-/// The job, or each task in `tasks`, must have finished. If anything is left out, `Forge-Warning` says what. A transfer
-/// that fails breaks off without gzip's trailer, so `tar` reports an error too. One archive holds up to about 150,000
-/// files.
+/// Fails with `not_finished` while the job is active, with `no_result` if it has failed or was cancelled, and with
+/// `recalled` if its results may be wrong. With `tasks` or `failed`, the job need not have succeeded, but the selected
+/// tasks must have finished. `partial` asks for whatever exists.
+///
+/// If anything is left out, `Forge-Warning` says what. A transfer that fails breaks off without gzip's trailer, so
+/// `tar` reports an error too. One archive holds up to about 150,000 files.
 #[utoipa::path(get, path = "/v1/jobs/{id}/archive", operation_id = "getJobArchive", tag = "jobs",
     extensions(("x-request-kind" = json!("long"))),
     params(("id" = String, Path),
         ("tasks" = Option<String>, Query, description = "Only this task, as in `7`, or this inclusive range, as in `0-999`"),
-        ("failed" = Option<bool>, Query, description = "Download the files of the tasks that did not succeed, instead of those that did")),
+        ("failed" = Option<bool>, Query, description = "Download the files of the tasks that did not succeed, instead of those that did"),
+        ("partial" = Option<bool>, Query, description = "Download what exists, even if the job has failed, is unfinished or has been recalled")),
     responses((status = 200, description = "The archive", content_type = "application/gzip",
         headers(("Forge-Warning" = Option<String>, description = "What the archive lacks, if anything")))),
     security(("key" = ["read-outputs"])))]
 pub async fn download(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let tasks = request.parse_parameter("tasks", task_range)?;
     let is_failed_only = request.parse_parameter("failed", str::parse::<bool>)? == Some(true);
+    let wanted = request.wanted(if tasks.is_some() { Wanted::Part } else { Wanted::Whole })?;
     let view = request.wait_for_consistency().await?;
     let snapshot = view.job(&request, &id)?;
     let job = snapshot.get();
     let listing = if job.record.has_tasks() || tasks.is_some() || is_failed_only {
-        archive::of_tasks(&request, &snapshot, tasks, is_failed_only).await?
+        archive::of_tasks(&request, &snapshot, tasks, is_failed_only, wanted).await?
     } else {
         // The outputs of a built-in kind are blobs of the project.
         request.require(Permission::UseBlobs)?;
-        archive::of_result(&request, &snapshot).await?
+        archive::of_result(&request, &snapshot, wanted).await?
     };
     let memory_bytes = listing.memory_bytes() + BUFFER_BYTES;
     let permits = request.rest.concurrency.acquire_archive(request.tenant, request.user, memory_bytes)?;

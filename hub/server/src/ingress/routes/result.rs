@@ -6,6 +6,7 @@ use crate::ingress::response::{self, ApiResult};
 use axum::body::Body;
 use axum::extract::Path;
 use axum::http::{StatusCode, header};
+use forge_api::delivery::Wanted;
 use forge_projections::jobs::JobResult;
 
 /// Returns the result document of a successful job.
@@ -14,15 +15,18 @@ use forge_projections::jobs::JobResult;
 /// document names by their digests. For a command job, the document has only the number of tasks and a digest of their
 /// outputs. To get the outputs themselves, list the job's tasks or download its archive.
 ///
-/// Fails with `not_finished` while the job is active, and with `no_result` if the job has failed or was cancelled.
+/// Fails with `not_finished` while the job is active, with `no_result` if the job has failed or was cancelled, and with
+/// `recalled` if its result may be wrong.
 #[utoipa::path(get, path = "/v1/jobs/{id}/result", operation_id = "getJobResult", tag = "jobs",
-    params(("id" = String, Path)),
+    params(("id" = String, Path),
+        ("partial" = Option<bool>, Query, description = "Return the document even if the job has been recalled")),
     responses((status = 200, description = "The canonical result document", content_type = "application/json"),
         (status = 304, description = "Not modified")), security(("key" = ["read-jobs"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
+    let wanted = request.wanted(Wanted::Whole)?;
     let view = request.view().await?;
     let (index, JobResult { digest, bytes, document, .. }) =
-        view.find_job(&request, &id, |job| Ok((job.index(), job.result()?)))?;
+        view.find_job(&request, &id, |job| Ok((job.index(), job.result(wanted)?)))?;
     let body = match document {
         Some(inline) => Body::from(inline.to_vec()),
         None => Body::from_stream(request.rest.blobs.read(digest, None, bytes).await.map_err(blob_error)?),

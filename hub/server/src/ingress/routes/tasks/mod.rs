@@ -11,6 +11,7 @@ use crate::ingress::pagination::{Direction, PageRequest};
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::ingress::view::View;
+use crate::records::FoundJob;
 use crate::records::blobs::{bytes_of, read_slice};
 use crate::records::tasks::order::{Filter, Listing, Order};
 use crate::records::tasks::value_page::{Cursor, LINGER, ValuePage, Values};
@@ -20,6 +21,7 @@ use axum::body::Body;
 use axum::extract::Path;
 use axum::http::{HeaderValue, StatusCode, header};
 use bytes::Bytes;
+use forge_api::delivery::Wanted;
 use forge_api::file;
 use forge_api::page::{Page, PageParams};
 use forge_api::task::{Cause, Task, TaskState, TaskSummary};
@@ -105,9 +107,12 @@ async fn open(request: &ApiRequest, id: &str) -> Result<(View, Arc<TaskTable>), 
 /// were cancelled), flags (1 byte: 1 if they printed anything, plus 2 if files were discarded), the length of their
 /// values (8 bytes), and the values. Numbers are little-endian. A page may be empty. Ask for the next page for as long
 /// as the response has a `Forge-Next-Page-Token`.
+///
+/// Fails with `recalled` if the values may be wrong.
 #[utoipa::path(get, path = "/v1/jobs/{id}/values", operation_id = "listValues", tag = "tasks",
     params(("id" = String, Path),
         ("page_token" = Option<String>, Query, description = "The `Forge-Next-Page-Token` of the previous page"),
+        ("partial" = Option<bool>, Query, description = "Return the values even if the job has been recalled"),
         ("wait" = Option<String>, Query, description = "Wait up to this long (at most 60s) for a frame")),
     responses((status = 200, description = "The frames", content_type = "application/octet-stream",
         headers(("Forge-Next-Page-Token" = String, description = "Absent if no more frames can follow"),
@@ -117,8 +122,10 @@ pub async fn values(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let mut paging = PageRequest::parse(&request, &[], Direction::Ascending)?;
     let wait = LongPoll::parse(&request)?;
     let cursor = Cursor { sequence: paging.after.unwrap_or(0), task_count: paging.task_count.unwrap_or(0) };
+    let wanted = request.wanted(Wanted::Part)?;
+    let values_of = move |job: FoundJob<'_>| job.check_delivery(wanted).and_then(|()| Values::of(job));
     let view = request.wait_for_consistency().await?;
-    let mut values = view.find_job(&request, &id, Values::of)?;
+    let mut values = view.find_job(&request, &id, values_of)?;
     if let Some(wait) = wait {
         if wait.until(&request, |world| cursor.has_news(values.job, world)).await {
             // Something new has arrived. Wait briefly for more, so that one response carries many values.
@@ -126,7 +133,7 @@ pub async fn values(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
             linger.until(&request, |world| cursor.has_enough(values.job, world)).await;
         }
         request.recheck_key()?;
-        values = view.find_job(&request, &id, Values::of)?;
+        values = view.find_job(&request, &id, values_of)?;
     }
 
     let ValuePage { frames, streamed, next } = values.page(&request, cursor).await?;
