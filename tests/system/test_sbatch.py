@@ -67,7 +67,7 @@ def test_log_is_live_and_printed_ids_cancel(lab: Cluster) -> None:
     wait_until(lambda: log.read_text() == "epoch 9\n" and "epoch 9" in lab.forge(f"logs {job}_9"))
     lab.forge(f"cancel {job}_9")
     wait_until(lambda: "bye" in log.read_text() and "bye" in lab.forge(f"logs {job}_9"))
-    assert [task["state"] for task in lab.json(f"job result {job}")["data"]] == ["running", "cancelled"]
+    assert [task["state"] for task in lab.json(f"job result {job} --partial")["data"]] == ["running", "cancelled"]
     lab.forge(f"cancel {job}")
 
 

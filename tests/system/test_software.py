@@ -113,7 +113,7 @@ def test_build_is_shown_and_blocks_no_other_job(lab):
     slow = package("slow", {"bin/.slow-post-link.sh": b"until [ -e $PREFIX/go ]; do sleep 0.1; done", "gate": b""})
     job = lab.sh(f"forge run --detach -o id --conda {slow} --each n=1,2,3 -- true").strip()
     wait_until(lambda: "building_software" in lab.sh(f"forge job show {job} -o json"))
-    assert "building" in lab.sh(f"forge job result {job}")
+    assert "building" in lab.sh(f"forge job result {job} --partial")
     other = package("other", {"bin/greet": b"#!/bin/sh\necho hello"})
     assert lab.sh(f"forge run --cpus 2 --conda {other} -- greet") == "hello\n"
 

@@ -136,7 +136,7 @@ def test_retry_of_a_colleagues_command_never_counts_as_ones_own(lab):
     assert "secret" not in lab.forge(f"logs {job}")
 
     lab.forge(f"job delete {original} --yes", variables=colleague)
-    lab.forge(f"job result {job} --save project")
+    lab.forge(f"job result {job} --save project", code=3)
     assert data.read_text() == "mine"
 
 

@@ -1,6 +1,7 @@
 //! Follows, shows and saves jobs that have been submitted, with their tasks and groups.
 
 pub mod command_output;
+pub mod delivery;
 pub mod diagnosis;
 pub mod explain;
 pub mod group;

@@ -1,5 +1,6 @@
 //! Renders job results as text. `-o json` bypasses this and prints the document's exact bytes.
 
+use super::delivery::document_request;
 use crate::terminal::fail::Failure;
 use crate::terminal::output::warn;
 use forge_api::file::{InputFile, output_name};
@@ -25,7 +26,6 @@ pub async fn report(client: &Client, id: &str, document: &[u8]) -> Result<(Repor
         Failure::usage(format!("this version of forge cannot read the result of a `{}` job", job.kind))
             .with_fix("use the same version as the hub, or print the raw result with `-o json`")
     })?;
-    warn_if_recalled(&job);
     Ok((report, job.inputs))
 }
 
@@ -34,7 +34,7 @@ pub async fn print_warnings(client: &Client, job: &Job) -> Result<(), Failure> {
     if job.state != JobState::Succeeded || job.tasks().is_some() {
         return Ok(());
     }
-    let document = client.send(Request::get(format!("/v1/jobs/{}/result", job.id))).await?;
+    let document = client.send(document_request(&job.id, job.recall.is_some())).await?;
     for warning in forge_api::report::of(job, &document.bytes).unwrap_or_default().warnings {
         warn(&format!("{}: {warning}", job.id));
     }

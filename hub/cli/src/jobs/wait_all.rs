@@ -1,7 +1,7 @@
 //! Waiting for several jobs at once.
 
-use super::job_output;
 use super::watch::{LONG_POLL, poll_until_finished};
+use super::{delivery, job_output};
 use crate::session::Session;
 use crate::terminal::fail::{CommandResult, Failure, INTERRUPTED, JOB_CANCELLED, JOB_FAILED, TIMED_OUT, exit_of_state};
 use crate::terminal::output;
@@ -18,7 +18,7 @@ use tokio::time::Instant;
 const WAITS_MAX: usize = 256;
 
 /// Waits until all jobs have finished or the command times out, then prints them as one table. In the exit code, a
-/// failed job takes precedence over a cancelled one.
+/// failed job takes precedence over a cancelled one, and that over a recalled one.
 pub async fn wait(session: &Session, mut jobs: Vec<Body<Job>>) -> CommandResult {
     tokio::select! { biased;
         _ = tokio::signal::ctrl_c() => {
@@ -31,6 +31,7 @@ pub async fn wait(session: &Session, mut jobs: Vec<Body<Job>>) -> CommandResult 
     let active = jobs.len() - exit_codes_of_finished.len();
     let total = counted(jobs.len() as u64, "job");
     let as_of_index = jobs.iter().map(|job| job.updated_index).max().unwrap_or_default();
+    let recall = jobs.iter().find_map(|job| delivery::check_not_recalled(job).err());
     job_output::print_list(session, &Page { data: jobs, next_page_token: None, as_of_index });
     if active > 0 {
         return Err(Failure::new(
@@ -39,7 +40,10 @@ pub async fn wait(session: &Session, mut jobs: Vec<Body<Job>>) -> CommandResult 
             format!("timed out with {active} of {total} still active"),
         ));
     }
-    Ok([JOB_FAILED, JOB_CANCELLED].into_iter().find(|code| exit_codes_of_finished.contains(code)).unwrap_or(0))
+    if let Some(code) = [JOB_FAILED, JOB_CANCELLED].into_iter().find(|code| exit_codes_of_finished.contains(code)) {
+        return Ok(code);
+    }
+    recall.map_or(Ok(0), Err)
 }
 
 /// Updates each job in place with its final state, or with its latest state on timeout.

@@ -1,6 +1,6 @@
 //! Waiting for a job and following event streams. Progress goes to stderr, results to stdout.
 
-use super::{diagnosis, job_output, tasks};
+use super::{delivery, diagnosis, job_output, tasks};
 use crate::session::Session;
 use crate::terminal::fail::{CommandResult, Failure, INTERRUPTED, OTHER, TIMED_OUT, exit_of_state};
 use crate::terminal::output::{self, Column, Format, column, field, join, text, wide};
@@ -74,7 +74,7 @@ pub fn print_event(format: Format, event: &Body<LogEntry>) {
 pub async fn wait(session: &Session, id: &str) -> CommandResult {
     let job = until_finished(session, id).await?;
     diagnosis::print(session, &job).await;
-    exit_of_state(job.state).ok_or_else(|| timed_out(id))
+    delivery::outcome(&job).unwrap_or_else(|| Err(timed_out(id)))
 }
 
 /// Waits for a job and prints it or, if it is a command, the table of its tasks.
@@ -84,7 +84,7 @@ pub async fn finish(session: &Session, id: &str) -> CommandResult {
         return tasks::finish(session, &job, None).await;
     }
     diagnosis::print(session, &job).await;
-    exit_of_state(job.state).ok_or_else(|| timed_out(id))
+    delivery::outcome(&job).unwrap_or_else(|| Err(timed_out(id)))
 }
 
 pub fn timed_out(id: &str) -> Failure {
@@ -145,7 +145,7 @@ pub async fn watch(session: &Session, id: &str) -> CommandResult {
         done = events(session, &path, &mut print) => { done?; }
     }
     let job: Job = session.client.json(Request::get(format!("/v1/jobs/{id}"))).await?;
-    Ok(exit_of_state(job.state).unwrap_or(OTHER))
+    delivery::outcome(&job).unwrap_or(Ok(OTHER))
 }
 
 /// Handles Ctrl-C while following a job.

@@ -279,6 +279,7 @@ impl From<anyhow::Error> for Failure {
 fn exit_of(problem: &Problem) -> u8 {
     match (problem.code, problem.status) {
         (Code::IdempotencyKeyReuse, _) => CONFLICT,
+        (Code::Recalled, _) => VERIFICATION,
         (_, 401 | 403) => AUTH,
         (_, 404 | 410) => NOT_FOUND,
         (_, 409 | 412) => CONFLICT,
@@ -329,6 +330,7 @@ mod tests {
         assert_eq!(exit(Code::IdempotencyKeyReuse), 7);
         assert_eq!(exit(Code::NoLeader), 8);
         assert_eq!(exit(Code::UnknownField), 2);
+        assert_eq!(exit(Code::Recalled), 9);
         assert_eq!(exit(Code::Internal), 1);
         assert_eq!(
             [JobState::Succeeded, JobState::Failed, JobState::Cancelled, JobState::Running].map(exit_of_state),

@@ -30,7 +30,7 @@ fn secrets_and_variables_reach_only_their_tasks() {
     let ran = home.run(&["run", "--secret", "TOKEN", "--env", "OWN=client-canary", "--", "sh", "-c", script]);
     assert_eq!(ran.stdout, "*** 12 13\n");
     ran.and_error("discarded: `run.log` and 1 more");
-    assert_eq!(home.json(&["job", "result", "last"])["data"][0]["output_count"], 0);
+    assert_eq!(home.json(&["job", "result", "last", "--partial"])["data"][0]["output_count"], 0);
 
     let job = home.json(&["job", "show", "last"]);
     assert_eq!(job["request"]["spec"]["env"]["OWN"], "client-canary");

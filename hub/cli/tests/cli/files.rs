@@ -69,6 +69,7 @@ fn stdout_is_complete_as_an_output_and_never_silently_cut_as_a_log() {
     let (home, _dev) = start(&[]);
     forge(&home, "run --each n=1,2 -- seq 500000", "").with(0);
     forge(&home, "logs last --raw", "").with(1).and_error("--stdout FILE");
+    forge(&home, "logs last --raw --partial", "").with(0);
     forge(&home, "run --each n=1,2 --stdout sam/{n} --save . -- seq {n} 500000", "").with(0);
     shell(&home, "seq 500000 | cmp - sam/1; seq 2 500000 | cmp - sam/2");
 }

@@ -39,7 +39,9 @@ fn group_is_one_row_and_is_addressed_by_its_name() {
 
     let row = home.run(&["cancel", "flow.1"]).with(0).stdout;
     assert!(row.contains("2 jobs: 1 succeeded, 1 cancelled"), "{row}");
-    home.run(&["job", "result", "flow.1", "--save", &home.path("out")]).with(0);
+    home.run(&["job", "result", "flow.1", "--save", &home.path("out")]).with(4).and_error("has 1 cancelled job");
+    home.run(&["job", "result", "flow.1", "--partial"]).with(0);
+    home.run(&["job", "show", "flow.1"]).with(0);
     let saved = std::fs::read_to_string(home.path(&format!("out/{}/a.txt", done.trim())));
     assert_eq!(saved.expect("the output"), "hello\n");
     home.run(&["job", "delete", "flow.1", done.trim()]).with(0);

@@ -35,7 +35,7 @@ fn submit(home: &Home, options: &str, script: &str) -> String {
 }
 
 fn column(home: &Home, pointer: &str) -> Value {
-    let tasks = home.json(&["job", "result", "last"])["data"].take();
+    let tasks = home.json(&["job", "result", "last", "--partial"])["data"].take();
     tasks.as_array().expect("a list").iter().map(|task| task.pointer(pointer).cloned().unwrap_or_default()).collect()
 }
 
@@ -144,7 +144,7 @@ fn cancelled_task_leaves_its_log_and_the_others_go_on() {
     let (home, _dev) = start(&[]);
     let script = "trap 'echo cleaning up; exit 0' TERM; echo started; sleep $FORGE_PARAM_s";
     let job = submit(&home, "--each s=600,600,0 --max-concurrency 1", script);
-    home.wait_for(&["job", "result", &job], "a phase", |tasks| tasks["data"][0]["phase"] == "running");
+    home.wait_for(&["job", "result", &job, "--partial"], "a phase", |tasks| tasks["data"][0]["phase"] == "running");
     assert_eq!(column(&home, "/state"), json!(["running", "queued", "queued"]));
     forge(&home, "cancel last --task 0,1", "").with(0);
     forge(&home, "job wait last", "").with(4);

@@ -44,16 +44,55 @@ fn script_runs_over_a_csv_in_one_command() {
     assert_eq!(fs::read_to_string(home.path("project/saved/n-2/out")).expect("a saved file"), "2\n");
     let logs = forge(&home, "logs last --failed --follow", "").with(0).stdout;
     assert!(logs.starts_with("[2 n=3 note=d stderr] too big\n"), "{logs}");
-    let raw = forge(&home, "logs last --raw", "").with(0).and_error("too big\n").and_error("task 2: failed");
+    let raw = forge(&home, "logs last --raw", "").with(3).and_error("too big\n").and_error("task 2: failed");
     assert_eq!(raw.stdout, "{\"twice\": 2}\n{\"twice\": 4}\n");
     assert_eq!(forge(&home, "job result last --failed -o id", "").with(0).stdout, "2\n");
-    assert_eq!(home.json(&["job", "result", "last"])["data"][0]["fields"], json!({"twice": 2}));
+    assert_eq!(home.json(&["job", "result", "last", "--partial"])["data"][0]["fields"], json!({"twice": 2}));
 
     fs::create_dir(home.path("project/trap")).expect("a folder");
     std::os::unix::fs::symlink(home.path(""), home.path("project/trap/n-1")).expect("a link");
     forge(&home, "job result last --save trap", "").with(1).and_error("symbolic link");
     assert!(Path::new(&home.path("project/trap/n-2/out")).exists() && !Path::new(&home.path("out")).exists());
     forge(&home, "job retry last --failed --memory 2GiB", "").with(3).and_error("(2 reused), 1 failed");
+}
+
+#[test]
+fn incomplete_results_are_delivered_with_a_failing_exit_code() {
+    let (home, _dev) = start(&[]);
+    let check = |code: i32, folder: &str| {
+        assert_eq!(forge(&home, "logs last --raw", "").with(code).and_error("`--partial`").stdout, "1\n");
+        let table = forge(&home, "job result last -o csv", "").with(code).and_error("`--partial`").stdout;
+        assert!(table.contains("\n0,1,succeeded,"), "{table}");
+        forge(&home, &format!("job result last --save {folder}"), "").with(code).and_error("`--partial`");
+        assert_eq!(fs::read_to_string(home.path(&format!("project/{folder}/1.txt"))).expect("a saved file"), "1\n");
+        for line in [
+            "logs last --raw --partial",
+            "logs last --raw --task 0",
+            "logs last --raw --failed",
+            "logs last",
+            "job result last --partial --save accepted",
+            "job result last --failed",
+        ] {
+            forge(&home, line, "").with(0);
+        }
+    };
+    let run = "run --each n=1,2 --max-concurrency 1 --output {n}.txt";
+    forge(&home, run, "[ {n} = 1 ] && echo {n} | tee {n}.txt").with(3);
+    check(3, "failed");
+
+    forge(&home, &format!("{run} --detach"), "[ {n} = 1 ] || sleep 600; echo {n} | tee {n}.txt").with(0);
+    home.wait_for(&["job", "show", "last"], "the first task", |job| job["progress"]["succeeded"] == 1);
+    check(7, "running");
+    forge(&home, "cancel last", "").with(0);
+    check(4, "cancelled");
+}
+
+#[test]
+fn open_job_shows_its_table_but_has_no_whole_outputs() {
+    let (home, _dev) = start(&[]);
+    forge(&home, "run --open --each n=1,2 --output out", "echo {n} > out").with(0);
+    forge(&home, "job result last -o csv", "").with(0);
+    forge(&home, "job result last --save saved", "").with(7).and_error("`--partial`");
 }
 
 #[test]

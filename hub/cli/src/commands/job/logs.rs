@@ -5,6 +5,7 @@ use crate::session::{Session, ids};
 use crate::terminal::fail::{CommandResult, Failure};
 use crate::terminal::output::{self, Column, field, join};
 use clap::Args;
+use forge_api::delivery::Wanted;
 use forge_api::event::{EventData, LogEntry};
 use forge_api::job::Job;
 use forge_api::shard::Shard;
@@ -36,6 +37,9 @@ pub struct Logs {
     /// Print the tasks in order without prefixes, with their stdout on stdout and their stderr on stderr
     #[arg(long, conflicts_with = "follow")]
     raw: bool,
+    /// Exit with 0 even if the output is incomplete or has been recalled
+    #[arg(long, requires = "raw")]
+    partial: bool,
 }
 
 #[derive(Serialize)]
@@ -47,11 +51,12 @@ struct AttemptLog {
 
 const COLUMNS: &[Column<AttemptLog>] = &[field!("ID", id), field!("AGENT", agent), field!("LOG", log)];
 
-pub async fn run(session: &Session, Logs { id, task, follow, failed, raw }: Logs) -> CommandResult {
+pub async fn run(session: &Session, Logs { id, task, follow, failed, raw, partial }: Logs) -> CommandResult {
     if follow {
         session.stay_with_job();
     }
-    print(session, &id, Selection { task, attempt: None, follow, failed_only: failed, raw }).await
+    let wanted = Wanted::Whole.or_anything_if(partial);
+    print(session, &id, Selection { task, attempt: None, follow, failed_only: failed, raw, wanted }).await
 }
 
 /// Prints the logs of the attempt, task, shard or job that `id` names.

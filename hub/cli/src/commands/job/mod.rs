@@ -12,26 +12,28 @@ mod trace;
 
 pub use crate::submission::submit::Submit;
 
-use crate::jobs::{diagnosis, group, job_output, results, save, tasks, wait_all, watch};
+use crate::jobs::{delivery, diagnosis, group, job_output, results, save, tasks, wait_all, watch};
 use crate::session::{Session, ids};
 use crate::terminal::fail::{CommandResult, Failure, exit_of_state};
 use crate::terminal::output::{self, Column, Format, column, field, join, text, wide, wide_if, with_symbol};
 use clap::{Args, Subcommand};
 use filters::Filters;
+use forge_api::delivery::Wanted;
 use forge_api::job::{Job, JobSummary};
 use forge_api::readable::credits;
 use forge_api::requests::ReasonRequest;
 use forge_api::shard::Shard;
 use forge_api::task::TaskScope;
 use forge_client::{Body, Request, path};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 #[derive(Subcommand)]
 pub enum Verb {
     /// Show a job or a group
     Show(IdArgument),
-    /// Wait for jobs to finish (exit code: 0 all succeeded, 3 any failed, 4 any cancelled, 124 timed out)
+    /// Wait for jobs to finish (exit code: 0 all succeeded, 3 any failed, 4 any cancelled, 9 any recalled, 124
+    /// timed out)
     #[command(after_help = "Examples:
   forge job wait last --timeout 90s
   forge job wait j47 j52 j60
@@ -51,7 +53,11 @@ pub enum Verb {
     #[command(after_help = "Examples:
   forge job result j1842 --save out    writes out/j1842.json and the output files, e.g. out/eofs.npy
   forge job result last -o csv         one row for each task
-  forge job result last --failed       only the tasks that have failed")]
+  forge job result last --failed       only the tasks that have failed
+  forge job result last --partial      whatever exists, with exit code 0
+
+Without --partial, the exit code is 3 if a task has failed, 4 if the job was cancelled, 7 if it has not finished, and 9
+if its results have been recalled.")]
     Result {
         /// Job or group ID, name, or `last`
         id: String,
@@ -61,6 +67,9 @@ pub enum Verb {
         /// Show, and save the outputs of, only the tasks that have failed
         #[arg(long)]
         failed: bool,
+        /// Exit with 0 even if the results are incomplete or have been recalled
+        #[arg(long)]
+        partial: bool,
         /// Save the last checkpoint of each task instead of its outputs
         #[arg(long, requires = "save", conflicts_with = "failed")]
         checkpoints: bool,
@@ -207,16 +216,20 @@ pub async fn run(session: &Session, mut verb: Verb) -> CommandResult {
         *name = ids::job_or_group(&session.client, name).await?;
     }
     match verb {
-        Verb::Show(IdArgument { id }) if ids::is_group(&id) => group::show(session, &id, None).await,
-        Verb::Result { id, plot: Some(file), .. } => plot::run(session, &id, &file).await,
+        Verb::Show(IdArgument { id }) if ids::is_group(&id) => group::show(session, &id).await,
+        Verb::Result { id, plot: Some(file), partial, .. } => {
+            let job = get(session, &id).await?;
+            plot::run(session, &job, &file).await?;
+            conclude_document(&job, Wanted::Whole.or_anything_if(partial))
+        }
         Verb::Result { id, save: Some(folder), checkpoints: true, .. } => {
             tasks::checkpoints::save(session, &*get(session, &id).await?, &folder).await
         }
         Verb::Result { id, save: Some(folder), copies: Some(task), .. } => {
             save::copies::save(session, &id, task, &folder).await
         }
-        Verb::Result { id, save, failed: false, .. } if ids::is_group(&id) => {
-            group::show(session, &id, save.as_deref()).await
+        Verb::Result { id, save, failed: false, partial, .. } if ids::is_group(&id) => {
+            group::result(session, &id, save.as_deref(), Wanted::Whole.or_anything_if(partial)).await
         }
         Verb::Pause { id, reason } if ids::is_group(&id) => group::transition(session, &id, "pause", reason).await,
         Verb::Resume { id } if ids::is_group(&id) => group::transition(session, &id, "resume", None).await,
@@ -226,7 +239,10 @@ pub async fn run(session: &Session, mut verb: Verb) -> CommandResult {
             session.client.set_timeout(timeout);
             wait(session, &ids, &filters).await
         }
-        Verb::Result { id, save, failed, .. } => result(session, &id, save, TaskScope::failed_only_if(failed)).await,
+        Verb::Result { id, save, failed, partial, .. } => {
+            let wanted = Wanted::Whole.or_anything_if(partial || failed);
+            result(session, &id, save.as_deref(), TaskScope::failed_only_if(failed), wanted).await
+        }
         Verb::Receipt { id, file } => {
             super::receipt::save(session, "jobs", &ids::JOB.find(&session.client, &id).await?, file).await
         }
@@ -272,16 +288,16 @@ pub async fn submit(session: &Session, request: Submit) -> CommandResult {
     let job = watch::until_finished(session, id).await?;
     let exit_code = exit_of_state(job.state);
     if exit_code == Some(0) && request.save.is_some() {
-        return result(session, id, request.save, TaskScope::All).await;
+        return result(session, id, request.save.as_deref(), TaskScope::All, Wanted::Whole).await;
     }
     if exit_code == Some(0) && format.is_table() {
         job_output::print_without_result(session, &job);
         output::out("\n");
-        print_result(session, id).await?;
+        print_result(session, &job).await?;
     } else {
         diagnosis::print(session, &job).await;
     }
-    exit_code.ok_or_else(|| watch::timed_out(id))
+    delivery::outcome(&job).unwrap_or_else(|| Err(watch::timed_out(id)))
 }
 
 pub async fn list(session: &Session, List { filters, limit, all, expand, summary }: List) -> CommandResult {
@@ -362,26 +378,25 @@ pub async fn watch(session: &Session, id: &str) -> CommandResult {
     if session.global.format.is_json() { watch::watch(session, &id).await } else { watch::finish(session, &id).await }
 }
 
-/// Prints a job's result in the session's format, or downloads it to the folder `save`.
-async fn result(session: &Session, id: &str, save: Option<PathBuf>, scope: TaskScope) -> CommandResult {
+/// Prints a job's result in the session's format, or downloads it to the folder `save`. Then fails if that was less
+/// than is `wanted`.
+async fn result(session: &Session, id: &str, save: Option<&Path>, scope: TaskScope, wanted: Wanted) -> CommandResult {
     let job = get(session, id).await?;
     let id = job.id.clone();
     if job.tasks().is_some() {
-        return tasks::result(session, &job, scope, save.as_deref()).await;
+        tasks::result(session, &job, scope, save).await?;
+        // The client of an open job reads the table so far, to choose the tasks that it adds next.
+        let is_open_table = job.open && save.is_none();
+        return delivery::check(&job, if is_open_table && wanted == Wanted::Whole { Wanted::Part } else { wanted });
     } else if scope == TaskScope::FailedOnly {
         return Err(Failure::usage(format!("`--failed` needs a job with tasks, but {id} is a `{}` job", job.kind)));
     }
     if let Some(folder) = save {
         results::print_warnings(&session.client, &job).await?;
-        for file in save::results::job(session, &id, &folder).await? {
+        for file in save::results::job(session, &job, folder).await? {
             output::out(&format!("{}\n", file.display()));
         }
-        return Ok(0);
-    }
-    // Warn if some of the job's work has been recalled. Tables are made from the result's report, which already has
-    // this warning.
-    if !session.global.format.is_table() {
-        results::warn_if_recalled(&job);
+        return conclude_document(&job, wanted);
     }
     // These formats print the raw result document, which lacks the warnings that are derived from the job's record.
     if session.global.format.is_json() {
@@ -389,26 +404,36 @@ async fn result(session: &Session, id: &str, save: Option<PathBuf>, scope: TaskS
             output::warn(&warning);
         }
     }
+    let document = || delivery::document_request(&id, job.recall.is_some());
     match session.global.format {
         Format::Json | Format::Ndjson => {
-            let response = session.client.send(Request::get(format!("/v1/jobs/{id}/result"))).await?;
+            let response = session.client.send(document()).await?;
             output::raw(&response.bytes);
             output::raw(b"\n");
         }
         Format::Id => {
-            let response = session.client.send(Request::get(format!("/v1/jobs/{id}/result"))).await?;
+            let response = session.client.send(document()).await?;
             output::out(&format!("{}\n", response.header("forge-result-digest").unwrap_or_default()));
         }
         // The job's CSV row has the result's value and standard error.
-        Format::Csv => return show(session, &id).await,
-        Format::Table | Format::Wide => print_result(session, &id).await?,
+        Format::Csv => diagnosis::print(session, &job).await,
+        Format::Table | Format::Wide => print_result(session, &job).await?,
     }
+    conclude_document(&job, wanted)
+}
+
+/// Ends a command that has delivered the result of a built-in kind. A recall is an error or, if such a result is
+/// `wanted`, a warning.
+fn conclude_document(job: &Job, wanted: Wanted) -> CommandResult {
+    delivery::check(job, wanted)?;
+    results::warn_if_recalled(job);
     Ok(0)
 }
 
 /// Prints a result, one field per line.
-async fn print_result(session: &Session, id: &str) -> Result<(), Failure> {
-    let response = session.client.send(Request::get(format!("/v1/jobs/{id}/result"))).await?;
+async fn print_result(session: &Session, job: &Job) -> Result<(), Failure> {
+    let id = &job.id;
+    let response = session.client.send(delivery::document_request(id, job.recall.is_some())).await?;
     let (report, inputs) = results::report(&session.client, id, &response.bytes).await?;
     let mut lines = results::describe(&report, &inputs);
     lines.push(("digest".into(), response.header("forge-result-digest").unwrap_or_default().into()));

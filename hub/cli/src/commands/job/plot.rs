@@ -1,33 +1,34 @@
 //! `forge job result --plot`: draws a job's result as an SVG file.
 
-use crate::jobs::results;
-use crate::session::{Session, ids};
-use crate::terminal::fail::{CommandResult, Failure};
+use crate::jobs::{delivery, results};
+use crate::session::Session;
+use crate::terminal::fail::Failure;
 use crate::terminal::output;
 use anyhow::Context as _;
+use forge_api::job::Job;
 use forge_charts::heatmap::Panels;
 use forge_charts::time_series::Lines;
-use forge_client::{Client, Request};
+use forge_client::Client;
 use forge_spec::results::report::{Content, OutputFile, Report};
 use std::fs::File;
 use std::path::Path;
 
-pub async fn run(session: &Session, id: &str, file: &Path) -> CommandResult {
+pub async fn run(session: &Session, job: &Job, file: &Path) -> Result<(), Failure> {
     if file.extension().is_some_and(|extension| !extension.eq_ignore_ascii_case("svg")) {
         let unsupported = Failure::usage(format!("cannot write {}: only SVG is supported", file.display()));
         return Err(unsupported.with_fix("use a file name that ends in .svg"));
     }
     let client = &session.client;
-    let id = ids::JOB.find(client, id).await?;
-    let document = client.send(Request::get(format!("/v1/jobs/{id}/result"))).await?;
-    let (report, _) = results::report(client, &id, &document.bytes).await?;
+    let id = &job.id;
+    let document = client.send(delivery::document_request(id, job.recall.is_some())).await?;
+    let (report, _) = results::report(client, id, &document.bytes).await?;
     let Some(svg) = draw(client, &report).await? else {
         let nothing = Failure::usage(format!("the result of job {id} has nothing to plot"));
         return Err(report.plot_hint.into_iter().fold(nothing, Failure::with_fix));
     };
     std::fs::write(file, svg).with_context(|| format!("writing {}", file.display()))?;
     output::out(&format!("{}\n", file.display()));
-    Ok(0)
+    Ok(())
 }
 
 /// Draws the first section that is a chart, a set of heatmaps or a set of time series.

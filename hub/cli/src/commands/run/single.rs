@@ -6,7 +6,7 @@ use super::inputs::Inputs;
 use crate::jobs::command_output;
 use crate::jobs::save::Save;
 use crate::jobs::tasks::{self, LogReader};
-use crate::jobs::{verification, watch};
+use crate::jobs::{delivery, verification, watch};
 use crate::session::Session;
 use crate::terminal::fail::{CommandResult, Failure, INTERRUPTED, NOT_STARTED, OUT_OF_MEMORY, RUN_FAILED, TIMED_OUT};
 use crate::terminal::output::{self, Format};
@@ -176,6 +176,9 @@ async fn follow(
         output::note(format, &tasks::checkpoints::help(id));
     }
     let code = exit_code(&job, &task)?;
+    if code == 0 {
+        delivery::check_not_recalled(&job)?;
+    }
     for advice in &job.advice {
         output::hint(format, &advice.for_cli());
     }

@@ -2,12 +2,13 @@
 
 pub mod table;
 
-use super::{job_output, save};
+use super::{delivery, job_output, save};
 use crate::session::{Session, ids};
 use crate::terminal::fail::{CONFLICT, CommandResult, Failure, INTERRUPTED, JOB_CANCELLED, JOB_FAILED, TIMED_OUT};
 use crate::terminal::output;
 use crate::terminal::progress::Progress;
 use crate::terminal::prompt::confirm;
+use forge_api::delivery::Wanted;
 use forge_api::group::{Group, GroupChange, GroupRow};
 use forge_api::job::{Job, JobState};
 use forge_api::page::Page;
@@ -41,23 +42,34 @@ pub fn shortfall(group: &Group) -> Option<String> {
     Some(format!("it has {count} of its {}", counted(group.size, "job")))
 }
 
-/// Prints a group's table or, with `save_to`, saves it along with the results so far and lists the files.
-pub async fn show(session: &Session, id: &str, save_to: Option<&Path>) -> CommandResult {
+/// Prints a group's table as its status, whichever state its jobs are in.
+pub async fn show(session: &Session, id: &str) -> CommandResult {
+    result(session, id, None, Wanted::Anything).await
+}
+
+/// Prints a group's table or, with `save_to`, saves it along with the results so far and lists the files. Then fails if
+/// that was less than is `wanted`.
+pub async fn result(session: &Session, id: &str, save_to: Option<&Path>, wanted: Wanted) -> CommandResult {
     let group = get(&session.client, id).await?;
     let Some(directory) = save_to else {
         table::print(session.global.format, &group, &group);
-        return Ok(0);
+        return delivery::check_group(&group, wanted);
     };
     table::print_warnings(&group);
     for file in save::results::group(session, &group, directory).await? {
         output::out(&format!("{}\n", file.display()));
     }
-    Ok(0)
+    delivery::check_group(&group, wanted)
 }
 
 /// Waits until all jobs have finished or the command times out, then prints the table. In the exit code, a failed job
-/// takes precedence over a cancelled one.
+/// takes precedence over a cancelled one, and that over a recalled one.
 pub async fn wait(session: &Session, id: &str, save_to: Option<&Path>) -> CommandResult {
+    wait_for(session, id, save_to, Wanted::Whole).await
+}
+
+/// Like [`wait`]. If only a part is `wanted`, the group may lack some of its jobs.
+async fn wait_for(session: &Session, id: &str, save_to: Option<&Path>, wanted: Wanted) -> CommandResult {
     let format = session.global.format;
     let mut progress = Progress::new(format);
     let group = tokio::select! { biased;
@@ -86,7 +98,7 @@ pub async fn wait(session: &Session, id: &str, save_to: Option<&Path>) -> Comman
     let exit_codes_by_precedence = [(JobState::Failed, JOB_FAILED), (JobState::Cancelled, JOB_CANCELLED)];
     let Some((_, code)) = exit_codes_by_precedence.into_iter().find(|(state, _)| group.by_state.contains_key(state))
     else {
-        return Ok(0);
+        return delivery::check_group(&group, wanted);
     };
     output::hint(format, &format!("run the unsuccessful jobs again with `forge job retry {id}`"));
     Ok(code)
@@ -137,7 +149,7 @@ pub async fn cancel(session: &Session, id: &str, reason: Option<String>) -> Comm
     let body = ReasonRequest { reason };
     change(client, || Request::post(format!("/v1/groups/{id}/cancel"), &body)).await?;
     if !session.global.format.is_table() {
-        return show(session, id, None).await;
+        return show(session, id).await;
     }
     job_output::print_list(session, &row(client, id).await?);
     Ok(0)
@@ -154,7 +166,7 @@ pub async fn transition(session: &Session, id: &str, action: &str, reason: Optio
     };
     let active = futures::stream::iter(group.rows.iter().filter(|row| !row.state.is_final()));
     active.map(apply).buffer_unordered(REQUESTS_MAX).try_collect::<()>().await?;
-    show(session, id, None).await
+    show(session, id).await
 }
 
 async fn post(session: &Session, row: &GroupRow, action: &str, body: &impl Serialize) -> Result<Job, Failure> {
@@ -181,7 +193,7 @@ pub async fn retry(session: &Session, id: &str, body: &Value, failed_only: bool,
     }
     let id = group_of_retries.as_ref().map_or(id, |group| &group.id);
     output::hint(session.global.format, &format!("retrying {}", counted(retryable.len() as u64, "job")));
-    if should_wait { wait(session, id, None).await } else { show(session, id, None).await }
+    if should_wait { wait_for(session, id, None, Wanted::Part).await } else { show(session, id).await }
 }
 
 /// Replaces each group among `names` with the IDs of its jobs.

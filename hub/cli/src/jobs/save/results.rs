@@ -1,7 +1,7 @@
 //! Saves the result documents and output files of built-in kinds, for one job or for a group.
 
 use super::{DOWNLOADS_MAX, Existing, Save};
-use crate::jobs::results;
+use crate::jobs::{delivery, results};
 use crate::session::Session;
 use crate::terminal::fail::Failure;
 use crate::terminal::output;
@@ -27,8 +27,9 @@ struct Outputs {
 }
 
 /// Writes `JOB.json` and the job's output files. Returns their paths.
-pub async fn job(session: &Session, id: &str, folder: &Path) -> Result<Vec<PathBuf>, Failure> {
-    save(session, id, folder, None, vec![fetch(session, id).await?]).await
+pub async fn job(session: &Session, job: &Job, folder: &Path) -> Result<Vec<PathBuf>, Failure> {
+    let outputs = fetch(session, &job.id, job.recall.is_some()).await?;
+    save(session, &job.id, folder, None, vec![outputs]).await
 }
 
 /// Writes `GROUP.csv`, and `JOB.json` and the output files of each job that has succeeded. Returns their paths,
@@ -37,7 +38,7 @@ pub async fn group(session: &Session, group: &Group, folder: &Path) -> Result<Ve
     let succeeded = group.rows.iter().filter(|row| row.state == JobState::Succeeded);
     let (with_tasks, built_in): (Vec<_>, Vec<_>) = succeeded.partition(|row| forge_tasks::has_tasks(&row.kind));
     let mut jobs: Vec<_> = futures::stream::iter(built_in)
-        .map(|row| fetch(session, &row.job))
+        .map(|row| fetch(session, &row.job, row.recalled))
         .buffered(DOWNLOADS_MAX)
         .try_collect()
         .await?;
@@ -90,9 +91,9 @@ fn parse_id(id: &str) -> Result<JobId, Failure> {
 }
 
 /// Downloads a job's result document, and lists the files that it names.
-async fn fetch(session: &Session, id: &str) -> Result<Outputs, Failure> {
+async fn fetch(session: &Session, id: &str, is_recalled: bool) -> Result<Outputs, Failure> {
     let job = parse_id(id)?;
-    let document = session.client.send(Request::get(format!("/v1/jobs/{job}/result"))).await?.bytes.to_vec();
+    let document = session.client.send(delivery::document_request(id, is_recalled)).await?.bytes.to_vec();
     let (report, inputs) = results::report(&session.client, id, &document).await?;
     let files = report.files.iter().map(|output| {
         let name = output_name(&report, output, &inputs);

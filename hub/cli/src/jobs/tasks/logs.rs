@@ -2,9 +2,11 @@
 
 use super::log_reader::{LogReader, Part, text};
 use super::rows::{JsonList, Pages};
+use crate::jobs::delivery;
 use crate::session::Session;
 use crate::terminal::fail::{CommandResult, Failure, OTHER};
 use crate::terminal::output::{self, escaped_line, join};
+use forge_api::delivery::Wanted;
 use forge_api::job::Job;
 use forge_api::page::{LIMIT_MAX, Page};
 use forge_api::readable::bytes;
@@ -49,6 +51,8 @@ pub struct Selection {
     pub failed_only: bool,
     /// Whether to print every task's output unchanged and without prefixes, as for a single task.
     pub raw: bool,
+    /// What raw output has to cover for the command to succeed.
+    pub wanted: Wanted,
 }
 
 /// Prints the logs of the tasks that `selection` picks from a job.
@@ -69,12 +73,6 @@ pub async fn run(session: &Session, job: &Job, selection: Selection) -> CommandR
         Some(task) => printer.print_task(task, selection.attempt, selection.follow).await?,
         None if selection.follow => printer.follow(state).await?,
         None => {
-            // Raw output does not name the task on each line, so the user could not see that some tasks are missing.
-            // Warn if they are.
-            let is_complete = job.state.is_final() && job.tasks().is_none_or(|tasks| tasks.cancelled == 0);
-            if selection.raw && !is_complete {
-                output::warn(&format!("not all tasks of {} have finished, so the output is incomplete", job.id));
-            }
             let mut pages = Pages::new(&job.id, state);
             while let Some(tasks) = pages.next::<Task>(&session.client).await? {
                 printer.print_tasks(&tasks, &mut BTreeMap::new()).await?;
@@ -86,7 +84,11 @@ pub async fn run(session: &Session, job: &Job, selection: Selection) -> CommandR
         _ if printer.is_empty => output::err(&format!("no logs: nothing has been printed in {}", job.id)),
         _ => {}
     }
-    if selection.raw && printer.is_truncated {
+    // The raw output of all tasks is the job's result. It names no tasks, so nothing shows that one is missing.
+    if selection.raw && selection.task.is_none() && !selection.failed_only {
+        delivery::check(job, selection.wanted)?;
+    }
+    if selection.raw && printer.is_truncated && selection.wanted != Wanted::Anything {
         let failure = Failure::new(
             OTHER,
             "log_truncated",

@@ -15,10 +15,10 @@ pub use log_reader::LogReader;
 pub use rows::Pages;
 pub use table::print as print_rows;
 
-use super::command_output;
 use super::save::{Existing, Save};
+use super::{command_output, delivery};
 use crate::session::Session;
-use crate::terminal::fail::{CommandResult, Failure, OTHER, exit_of_state};
+use crate::terminal::fail::{CommandResult, Failure, OTHER};
 use crate::terminal::output::{self, Format};
 use forge_api::job::Job;
 use forge_api::readable::counted;
@@ -56,7 +56,8 @@ pub async fn finish(session: &Session, job: &Job, save: Option<Save>) -> Command
     if format.is_json() {
         losses::warn(job);
     }
-    save_result.map(|()| exit_of_state(job.state).unwrap_or(OTHER))
+    save_result?;
+    delivery::outcome(job).unwrap_or(Ok(OTHER))
 }
 
 /// Prints how many results the job has reused from an earlier one, and what was and was not compared to decide that.
@@ -78,7 +79,7 @@ pub fn note_reuse(format: Format, job: &Job) {
 }
 
 /// Prints a job's tasks and failures so far, whichever state it is in. With `save`, also downloads their outputs.
-pub async fn result(session: &Session, job: &Job, scope: TaskScope, save: Option<&Path>) -> CommandResult {
+pub async fn result(session: &Session, job: &Job, scope: TaskScope, save: Option<&Path>) -> Result<(), Failure> {
     let save = match save {
         Some(folder) => Some(Save::new(folder, Existing::Keep).await?),
         None => None,
@@ -97,7 +98,7 @@ pub async fn result(session: &Session, job: &Job, scope: TaskScope, save: Option
         }
         None => hint_at_outputs(session.global.format, job),
     }
-    Ok(0)
+    Ok(())
 }
 
 /// Saves the outputs of all tasks in a state, and says so. As in a local run, a working directory gets the changes of

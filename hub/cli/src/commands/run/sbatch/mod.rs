@@ -8,7 +8,7 @@ mod translate;
 use super::inputs::{Inputs, Source, relative};
 use super::{RunOptions, upload};
 use crate::jobs::tasks::Pages;
-use crate::jobs::{job_output, watch};
+use crate::jobs::{delivery, job_output, watch};
 use crate::session::Session;
 use crate::terminal::fail::{CommandResult, Failure, OTHER};
 use crate::terminal::output::{self, join, shell_word};
@@ -91,7 +91,7 @@ async fn wait(session: &Session, id: &str) -> CommandResult {
     session.stay_with_job();
     let job = watch::until_finished(session, id).await?;
     if job.state == JobState::Succeeded {
-        return Ok(0);
+        return delivery::check_not_recalled(&job);
     }
     let mut code = OTHER;
     let mut pages = Pages::new(id, Some(TaskState::Failed));
