@@ -34,6 +34,11 @@ async fn command_is_tabulated_plotted_and_retried_without_trusting_its_output() 
     let csv = browser.get(&format!("{path}/tasks.csv?state=succeeded")).await.text;
     assert!(csv.lines().count() == 3 && csv.contains("\n2,3,succeeded,,0,,-3,\"'=1\","), "{csv}");
 
+    assert_eq!(browser.get(&format!("{path}/tasks.csv")).await.status, 409, "a task has failed");
+    let partial = format!("{path}/tasks.csv?partial=true");
+    assert!(values(&page, "href").contains(&partial) && page.contains("Download CSV (partial)"), "{page}");
+    assert_eq!(browser.get(&partial).await.text.lines().count(), 4);
+
     let task = browser.get(&format!("{path}/tasks/1")).await.text;
     assert!(task.contains("<pre>&lt;script&gt;\n</pre>") && !task.contains("<script>"), "{task}");
     assert_eq!(browser.get(&format!("{path}/tasks/1/logs/stderr")).await.text, "<script>\n");
@@ -82,7 +87,8 @@ async fn jobs_link_to_their_group_and_their_dependencies() {
     assert!(clone.contains(&format!("name=\"after\" value=\"{}\"", ids[0])) && !clone.contains("s01"), "{clone}");
 
     assert_eq!(rows(&browser.get(&format!("{page}?sort=params.size")).await.text), [&*ids[1], &*ids[0]]);
-    assert!(browser.get(&format!("{page}/jobs.csv")).await.text.starts_with("job,size,state,"));
+    assert_eq!(browser.get(&format!("{page}/jobs.csv")).await.status, 409, "the jobs have not finished");
+    assert!(browser.get(&format!("{page}/jobs.csv?partial=true")).await.text.starts_with("job,size,state,"));
     let other = cluster.project("other").await;
     assert_eq!(browser.get(&format!("{page}?project={other}")).await.status, 404);
 }

@@ -10,6 +10,7 @@ use axum::http::{HeaderMap, HeaderValue, Method, header};
 use axum::response::{IntoResponse, Redirect, Response};
 use forge_api::Problem;
 use forge_api::blob::IMPLICIT_HEADER;
+use forge_api::delivery::Wanted;
 use forge_api::file::{InputFile, content_disposition};
 use forge_api::job::Job;
 use forge_api::readable::bytes;
@@ -25,9 +26,39 @@ const OPEN_INPUTS_MAX: usize = 10;
 /// Maximum number of files that a page lists for one directory tree, such as a job's inputs or a task's outputs.
 const LISTED_MAX: usize = 500;
 
+/// The parameter with which a link asks for results that are incomplete or recalled.
+#[derive(Deserialize, Default, Clone, Copy)]
+#[serde(default)]
+pub struct Partial {
+    pub partial: bool,
+}
+
+impl Partial {
+    /// Returns the parameter for [`with_query`], which omits it unless it is set.
+    pub fn parameter(self) -> (&'static str, &'static str) {
+        ("partial", if self.partial { "true" } else { "" })
+    }
+
+    /// Returns what the download wants, if it wants `usual` without the parameter.
+    pub fn wanted(self, usual: Wanted) -> Wanted {
+        usual.or_anything_if(self.partial)
+    }
+
+    /// Returns the name of the downloaded file, which shows that it is partial wherever it ends up.
+    pub fn file_name(self, id: &str, extension: &str) -> String {
+        if self.partial { format!("{id}.partial.{extension}") } else { format!("{id}.{extension}") }
+    }
+
+    /// Renders the link that downloads a table from `url`.
+    pub fn csv_link(self, url: &str) -> Html {
+        html! { a href=(url) download { "Download CSV" @if self.partial { " (partial)" } } }
+    }
+}
+
 /// Downloads a job's result document unchanged.
-pub async fn result(session: Session, Path(id): Path<String>) -> PageResult {
-    download(&session, &format!("/v1/jobs/{id}/result"), &format!("{id}.json")).await
+pub async fn result(session: Session, Path(id): Path<String>, Query(partial): Query<Partial>) -> PageResult {
+    let path = with_query(&format!("/v1/jobs/{id}/result"), [partial.parameter()]);
+    download(&session, &path, &partial.file_name(&id, "json")).await
 }
 
 pub async fn job_receipt(session: Session, Path(id): Path<String>) -> PageResult {

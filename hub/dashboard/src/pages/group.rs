@@ -1,6 +1,6 @@
 //! The group page: the jobs of a group as one table, and its plot.
 
-use super::files;
+use super::files::{self, Partial};
 use crate::api::{self, with_query};
 use crate::components::{Properties, confirmation, link, page_header, percent_bar};
 use crate::form::Form;
@@ -13,6 +13,7 @@ use axum::body::Body;
 use axum::extract::{Path, Query};
 use axum::http::{HeaderMap, Method};
 use axum::response::{IntoResponse, Redirect};
+use forge_api::delivery::{Shortfall, Wanted};
 use forge_api::group::{Group, GroupChange, GroupId, GroupRow};
 use forge_api::job::{Job, JobState};
 use forge_api::readable::{counted, grouped};
@@ -164,9 +165,21 @@ fn back_to(id: &str, view: &View) -> PageResult {
 }
 
 /// Downloads a group's table of jobs, with their parameters and results, as a CSV file.
-pub async fn csv(session: Session, Path(id): Path<String>) -> PageResult {
+pub async fn csv(session: Session, Path(id): Path<String>, Query(partial): Query<Partial>) -> PageResult {
     let group: Group = session.api.get(format!("/v1/groups/{id}")).await?;
-    Ok(files::csv(&format!("{id}.csv"), group.to_csv().into()))
+    if let Some(shortfall) = shortfall(&group, partial.wanted(Wanted::Whole)) {
+        let problem = Problem::new(shortfall.code(), format!("the results of group {id} are incomplete or recalled"));
+        return Err(problem.with_fix("reload the group's page, and download the partial table").into());
+    }
+    Ok(files::csv(&partial.file_name(&id, "csv"), group.to_csv().into()))
+}
+
+/// Returns a reason why a group's table is less than is `wanted`, if there is one.
+fn shortfall(group: &Group, wanted: Wanted) -> Option<Shortfall> {
+    if wanted == Wanted::Whole && (group.rows.len() as u64) < group.size {
+        return Some(Shortfall::Unfinished);
+    }
+    group.rows.iter().find_map(|row| Shortfall::of(row.state, row.recalled, wanted))
 }
 
 fn row(columns: &Columns<GroupRow>, job: &GroupRow) -> Row {
@@ -209,11 +222,12 @@ fn table(group: &Group, columns: &Columns<GroupRow>, view: &View) -> Html {
         total: Some(rows.len() as u64),
         next_page: if end < rows.len() { Some(end.to_string()) } else { None },
     };
-    let csv = with_query(&format!("{}/jobs.csv", view.path), [("project", &*view.project)]);
+    let partial = Partial { partial: shortfall(group, Wanted::Whole).is_some() };
+    let csv = with_query(&format!("{}/jobs.csv", view.path), [("project", &*view.project), partial.parameter()]);
     let counts: Vec<(&str, u64)> = group.by_state.iter().map(|(state, count)| (state.name(), *count)).collect();
     html! {
         section #table {
-            div class="row between" { h2 { "Jobs" } a href=(csv) download { "Download CSV" } }
+            div class="row between" { h2 { "Jobs" } (partial.csv_link(&csv)) }
             (state_tabs(view, &counts))
             (table.render(view))
         }

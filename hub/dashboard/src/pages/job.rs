@@ -1,6 +1,7 @@
 //! The job page: progress, result, scheduling, cost, verification and events.
 
 use super::command::{self, Command};
+use super::files::Partial;
 use super::result::ResultView;
 use super::{convergence, dependencies, events, explanation, failure, group, timeline, wrong_results};
 use crate::api::with_query;
@@ -356,7 +357,11 @@ fn error_bound(fraction: &str) -> Option<String> {
 fn download(session: &Session, job: &Job) -> Html {
     let mut links = Properties::new();
     if let Some(result) = job.result.as_ref().filter(|_| job.tasks().is_none()) {
-        let document = html! { a href={ "/jobs/" (job.id) "/result" } download { "JSON, " (bytes(result.bytes)) } };
+        let is_recalled = job.recall.is_some();
+        let url = with_query(&format!("/jobs/{}/result", job.id), [Partial { partial: is_recalled }.parameter()]);
+        let document = html! {
+            a href=(url) download { "JSON, " (bytes(result.bytes)) @if is_recalled { " (recalled)" } }
+        };
         let digest = html! { code title=(result.digest) { (readable::digest(&result.digest).unwrap_or_default()) } };
         links = links.add("Result document", document).add("Digest", digest);
     } else if !session.has_receipts() {

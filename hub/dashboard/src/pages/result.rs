@@ -1,6 +1,7 @@
 //! Renders a job's result [`Report`] as HTML, and serves the images of its heatmaps.
 
-use super::files;
+use super::files::{self, Partial};
+use crate::api::with_query;
 use crate::components::{Properties, link, sentence};
 use crate::security::PageResult;
 use crate::session::Session;
@@ -92,7 +93,9 @@ pub async fn report(session: &Session, job: &Job) -> Result<Option<Report>, Prob
     if job.result.is_none() {
         return Ok(None);
     }
-    match download(session, &format!("/v1/jobs/{}/result", job.id)).await {
+    // The job's page shows a recalled result along with the notice of its recall.
+    let partial = Partial { partial: job.recall.is_some() };
+    match download(session, &with_query(&format!("/v1/jobs/{}/result", job.id), [partial.parameter()])).await {
         Ok(document) => Ok(forge_api::report::of(job, &document)),
         Err(problem) if matches!(problem.status, 403 | 404) || problem.code == Code::PointInTimeUnsupported => Ok(None),
         Err(problem) => Err(problem),
@@ -138,7 +141,10 @@ fn sidebar(job: &Job, report: &Report) -> Html {
     html! {
         section { h2 { "Result" } (statistics) }
         @if !report.files.is_empty() {
-            section { h2 { "Output files" } (report.files.iter().fold(Properties::new(), add_download)) }
+            section {
+                h2 { "Output files" @if job.recall.is_some() { " (recalled)" } }
+                (report.files.iter().fold(Properties::new(), add_download))
+            }
         }
     }
 }

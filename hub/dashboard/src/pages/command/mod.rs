@@ -158,7 +158,7 @@ impl<'j> Command<'j> {
             };
         }
         let listing = tasks::Listing::new(&self.job.id, summary);
-        let table = listing.table(session, view).await;
+        let table = listing.table(session, self.job, view).await;
         let table = table.unwrap_or_else(|problem| unavailable("table", "Tasks", &problem, view));
         let plot = listing.plot(session, view).await;
         let plot = plot.unwrap_or_else(|problem| unavailable("plot", "Plot", &problem, view));

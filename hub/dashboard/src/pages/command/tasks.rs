@@ -1,12 +1,15 @@
 //! A job's tasks as a table, as a plot and as CSV.
 
 use crate::api::{Api, with_query};
-use crate::pages::{csv, files};
+use crate::pages::csv;
+use crate::pages::files::{self, Partial};
 use crate::result_table::plot::{POINTS_MAX, Sample};
 use crate::result_table::{Columns, PAGE_SIZE, Row, Table, View, state_tabs};
 use crate::security::PageResult;
 use crate::session::Session;
 use axum::extract::{Path, Query};
+use forge_api::delivery::{Shortfall, Wanted};
+use forge_api::job::Job;
 use forge_api::page::{LIMIT_MAX, Page};
 use forge_api::readable::{counted, grouped};
 use forge_api::table::{self, Role};
@@ -48,7 +51,7 @@ impl<'s> Listing<'s> {
     }
 
     /// Renders one page of the tasks that the view selects.
-    pub async fn table(&self, session: &Session, view: &View) -> Result<Html, Problem> {
+    pub async fn table(&self, session: &Session, job: &Job, view: &View) -> Result<Html, Problem> {
         let limit = PAGE_SIZE.to_string();
         let paging_query =
             [("sort", &*view.sort), ("order", &view.order), ("limit", &limit), ("page_token", &view.page)];
@@ -78,6 +81,9 @@ impl<'s> Listing<'s> {
             total,
             next_page: page.next_page_token,
         };
+        let partial = Partial { partial: Shortfall::of_job(job, wanted(job, view)).is_some() };
+        let csv_query = filter(view).into_iter().chain([partial.parameter()]);
+        let csv_url = with_query(&format!("/jobs/{}/tasks.csv", self.job), csv_query);
         Ok(html! {
             section #table {
                 div class="row between" {
@@ -90,7 +96,7 @@ impl<'s> Listing<'s> {
                                 button { "Open" }
                             }
                         }
-                        a href=(with_query(&format!("/jobs/{}/tasks.csv", self.job), filter(view))) download { "Download CSV" }
+                        (partial.csv_link(&csv_url))
                     }
                 }
                 (state_tabs(view, &counts_by_state))
@@ -148,16 +154,31 @@ fn filter(view: &View) -> [(&'static str, &str); 2] {
     [("state", &view.state), ("cause", &view.cause)]
 }
 
+/// Returns how much of a job's results the CSV file of a view asks for.
+fn wanted(job: &Job, view: &View) -> Wanted {
+    let is_filtered = !view.state.is_empty() || !view.cause.is_empty();
+    if is_filtered || job.open { Wanted::Part } else { Wanted::Whole }
+}
+
 async fn page(api: &Api, job: &str, query: Vec<(&str, &str)>) -> Result<Page<Task>, Problem> {
     api.get(with_query(&format!("/v1/jobs/{job}/tasks"), query)).await
 }
 
 /// Downloads all of a job's tasks that match the filter as a CSV file, in order of task number.
-pub async fn csv(session: Session, Path(id): Path<String>, Query(view): Query<View>) -> PageResult {
+pub async fn csv(
+    session: Session,
+    Path(id): Path<String>,
+    Query(view): Query<View>,
+    Query(partial): Query<Partial>,
+) -> PageResult {
+    let job: Job = session.api.get(format!("/v1/jobs/{id}")).await?;
+    if let Some(shortfall) = Shortfall::of_job(&job, partial.wanted(wanted(&job, &view))) {
+        return Err(shortfall.problem(&job).into());
+    }
     let table = table::Table::of_tasks(&session.api.get(format!("/v1/jobs/{id}/tasks/summary")).await?);
     let query = filter(&view).into_iter().chain([("limit", csv::PAGE_SIZE)]);
     let path = with_query(&format!("/v1/jobs/{id}/tasks"), query);
     let heading = table.csv_heading();
     let body = csv::of_list(session.api, path, heading, move |tasks: Vec<Task>| table.csv_rows(&tasks)).await?;
-    Ok(files::csv(&format!("{id}.csv"), body))
+    Ok(files::csv(&partial.file_name(&id, "csv"), body))
 }
