@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 from cluster import Cluster, wait_until
 
-from forge_hub import Client, ForgeWarning
+from forge_hub import Client, ForgeWarning, JobRecalledError
 
 
-def test_every_way_to_read_a_recalled_result_warns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_way_to_read_a_recalled_result_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     with Cluster(tmp_path) as lab:
         lab.start_team()
@@ -40,11 +40,25 @@ def test_every_way_to_read_a_recalled_result_warns(tmp_path: Path, monkeypatch: 
             "result {} --save out",
             "result {} --plot a.svg",
         ):
-            assert lab.sh(f"forge job {verb.format(spoilt.id)} 2>&1").count("was recalled") == 1, verb
+            line = f"job {verb.format(spoilt.id)}"
+            said = lab.sh(f"forge {line} > printed", code=9)
+            assert said.count("was recalled") == 1 and "--partial" in said, said
+            assert Path("printed").read_text(), verb
+            assert lab.sh(f"forge {line} --partial 2>&1").count("was recalled") == 1, verb
+        for verb in ("job wait", "watch"):
+            lab.forge(f"{verb} {spoilt.id}", code=9)
+
+        # This handle last saw the job before its recall.
+        with pytest.raises(JobRecalledError, match="partial=True"):
+            spoilt.result()
         with pytest.warns(ForgeWarning, match="was recalled"):
-            hub.job(spoilt.id).result()
+            assert spoilt.result(partial=True).samples == 4000
+        with pytest.raises(JobRecalledError):
+            spoilt.result()
+        with pytest.raises(JobRecalledError):
+            spoilt.save("saved")
         with pytest.warns(ForgeWarning, match="was recalled"):
-            hub.job(spoilt.id).save("saved")
+            assert (spoilt.save("saved", partial=True) / f"{spoilt.id}.json").exists()
 
         assert lab.json(f"audit receipt {before}")["job"]["recall"] is None
         assert "have been recalled" in lab.sh(f"forge job receipt {spoilt.id} after.json 2>&1")

@@ -153,7 +153,10 @@ def test_verdict_reaches_dependent_jobs_and_bars_the_machine_until_it_is_cleared
 
     run(team, f"--verify redundant:100 --each n=1..6 {program}")
     assert (reused_count(team, reusing), assurances(team, reusing)) == (1, ["recalled"])
-    assert "recalled" in team.forge(f"job result {first}")
+    assert "recalled" in team.forge(f"job result {first}", code=9)
+    for line in (f"logs {first} --raw", f"job wait {first}", f"job wait {waiting} {grandchild}"):
+        team.forge(line, code=9)
+    assert team.forge(f"logs {first} --raw --partial") == "421"
     assert "later outvoted" in team.forge(f"job show {reusing}")
     assert f"inputs come from the recalled job {first}" in team.forge(f"job show {grandchild}")
     assert "recall" not in team.get(f"/v1/jobs/{waiting}")
@@ -189,3 +192,19 @@ def test_recall_reaches_file_references_added_calls_and_checkpoints(team, member
     team.forge(f"--yes agent remove {dishonest} --dishonest --reason forgery")
     for job, source in {product: matrix, pooled: value.id, resumed: interrupted}.items():
         assert f"inputs come from the recalled job {source}" in team.forge(f"job show {job}")
+
+    for read in (
+        member.job(value.id).result,
+        lambda: member.job(value.id).result(return_exceptions=True),
+        lambda: next(member.job(value.id).as_completed()),
+        lambda: value.save("saved"),
+        member.job(matrix).result,
+        lambda: member.job(matrix).save("saved"),
+        member.job(matrix).tasks().to_pandas,
+    ):
+        with pytest.raises(forge_hub.JobRecalledError, match="partial=True"):
+            read()
+    with pytest.warns(forge_hub.ForgeWarning, match="was recalled"):
+        assert member.job(value.id).result(partial=True) == 1
+    with pytest.raises(forge_hub.JobRecalledError):
+        member.request("GET", f"/v1/jobs/{matrix}/archive?tasks=0")

@@ -73,7 +73,7 @@ class UnavailableError(ForgeError):
 
 
 class JobError(ForgeError):
-    """A job ended without a result.
+    """A job ended without a result, or with one that may be wrong.
 
     Attributes
     ----------
@@ -120,6 +120,10 @@ class WorkerError(CallError, BrokenProcessPool):
 
 class JobCancelledError(JobError):
     """The job was cancelled."""
+
+
+class JobRecalledError(JobError):
+    """The job's results, or its inputs, came from a machine that was later found to be wrong."""
 
 
 class ForgeWarning(UserWarning):
@@ -174,5 +178,7 @@ def from_problem(status: int, problem: Mapping[str, Any]) -> ForgeError:
     detail = "\n".join([detail, *(f"{field['pointer']}: {field['detail']}" for field in others)])
     kind = UnavailableError if code in _TRANSIENT_CONFLICTS else _BY_STATUS.get(status, ForgeError)
     error = kind(detail, code, hints(problem))
+    if code == "recalled":
+        error = JobRecalledError(detail, code, error.fixes, problem.get("job", ""))
     error.problem = dict(problem)
     return error

@@ -126,7 +126,7 @@ class Forge:
             elif reason := job.get("waiting_reason"):
                 self._report(f"{job_id} is waiting: {reason['text']}", reason["text"])
             job = self._wait(job_id, options, WAIT_SECONDS)
-        has_failed = job["state"] != "succeeded"
+        has_failed = job["state"] != "succeeded" or "recall" in job
         flags = ["--failed"] if has_failed else []
         rows = self._read(["job", "result", job_id, *flags, *options.hub])["data"]
         task = rows[0] if rows else {}
@@ -226,5 +226,7 @@ def warn(text: str) -> None:
 def _failure(job: dict[str, Any], task: dict[str, Any]) -> str:
     if job["state"] == "cancelled":
         return f"{job['id']} was cancelled"
+    if job["state"] == "succeeded":
+        return f"{job['id']} was recalled: {job['recall']['detail']}"
     cause = task or job["error"]
     return "; ".join([f"{job['id']} failed: {cause['detail']}", *(step["change"] for step in cause["suggestions"])])

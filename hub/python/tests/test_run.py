@@ -61,9 +61,32 @@ def test_failure_is_explained_and_only_failed_tasks_are_retried(hub: forge_hub.C
     with pytest.raises(forge_hub.JobFailedError, match=r"(?s)task 1 and 1 more: .*3.*no luck with 1"):
         job.result()
     assert [(task.state, task.exit_code) for task in job.tasks()] == [("succeeded", 0), ("failed", 3), ("failed", 3)]
-    with pytest.warns(forge_hub.ForgeWarning, match="incomplete|no files were saved"):
+    with pytest.raises(forge_hub.JobFailedError):
         job.save("partial")
+    assert not Path("partial").exists()
+    with pytest.warns(forge_hub.ForgeWarning, match="no files were saved"):
+        job.save("partial", partial=True)
     assert job.retry(time_limit="5m", memory="300M").wait().status()["progress"]["reused"] == 1
+
+
+def test_table_of_a_job_that_is_not_whole_has_to_be_asked_for(hub: forge_hub.Client) -> None:
+    pytest.importorskip("pandas")
+    failed = hub.run(["sh", "-c", "exit {n}"], each={"n": range(2)}).wait()
+    with pytest.raises(forge_hub.JobFailedError, match="partial=True"):
+        failed.tasks().to_pandas()
+    for frame in (failed.tasks().to_pandas(partial=True), failed.result(partial=True).to_pandas()):
+        assert list(frame["state"]) == ["succeeded", "failed"]
+    assert len(failed.tasks("succeeded").to_pandas()) == 1
+    with pytest.raises(forge_hub.JobFailedError):
+        failed.result()
+
+    unfinished = hub.options(open=True).run(["sleep", "600"])
+    unfinished.tasks().to_pandas()
+    with pytest.raises(forge_hub.ConflictError, match="incomplete"):
+        unfinished.close().tasks().to_pandas()
+    unfinished.cancel()
+    with pytest.raises(forge_hub.JobCancelledError):
+        unfinished.save("cancelled")
 
 
 def test_failure_quotes_stderr_without_terminal_escapes(hub: forge_hub.Client) -> None:

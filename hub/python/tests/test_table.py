@@ -32,6 +32,7 @@ def test_sweep_has_columns_in_the_cli_and_a_plot_in_the_dashboard(lab: Cluster, 
     browser.addheaders = [("Sec-Fetch-Site", "same-origin"), ("Accept", "text/html")]
     with browser.open(f"{member.url}/login", f"key={lab.admin_key}&next=jobs/{job.id}".encode()) as response:
         page = response.read().decode()
+    lab.forge(f"job wait {job.id}")
     table = lab.forge(f"job result {job.id} -o csv")
     assert re.findall(r"loss against \w+", page)[0] == "loss against rate"
     assert table.startswith("task,rate,model,state,")

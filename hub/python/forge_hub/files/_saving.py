@@ -238,9 +238,9 @@ def _set_attributes(target: Path, entry: Entry) -> None:
         os.utime(target, ns=(now, min(entry["mtime_ns"], now)))
 
 
-def save_result(transport: Transport, job_id: str, folder: Path) -> None:
-    """Save the result document of a built-in kind, and the files that it refers to."""
-    document = transport.request("GET", url := f"/v1/jobs/{job_id}/result").data
+def save_result(transport: Transport, job_id: str, url: str, folder: Path) -> None:
+    """Save the result document of a built-in kind, which is at `url`, and the files that it refers to."""
+    document = transport.request("GET", url).data
     entries = []
     for digest in set(_digests(json.loads(document))):
         header = Message()

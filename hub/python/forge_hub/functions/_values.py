@@ -72,7 +72,12 @@ class PythonJob(TaskJob[T]):
         self._outcomes: dict[int, Outcome] = {}
 
     def result(
-        self, timeout: float | None = None, *, progress: bool | None = None, return_exceptions: bool | None = None
+        self,
+        timeout: float | None = None,
+        *,
+        progress: bool | None = None,
+        return_exceptions: bool | None = None,
+        partial: bool = False,
     ) -> T:
         """Wait for all calls, and return their values. Ctrl-C stops waiting, and leaves the job running.
 
@@ -85,6 +90,8 @@ class PythonJob(TaskJob[T]):
         return_exceptions : bool, optional
             Return the exception of a call that has no value in its place, instead of raising the first one. This and
             `progress` override the options of the same names.
+        partial : bool, optional
+            Return the values even if they have been recalled. This also turns on `return_exceptions` by default.
 
         Raises
         ------
@@ -94,16 +101,23 @@ class PythonJob(TaskJob[T]):
             If a call crashed or exceeded a limit, or its exception or value could not be unpickled.
         JobFailedError, JobCancelledError
             If the job ended before all calls did.
+        JobRecalledError
+            If the values may be wrong.
         AuthenticationError
             If the job is another user's. See `trust` in `Client.job`.
         TimeoutError
             If they have not finished in time. They keep running.
         """
         if return_exceptions is None:
-            return_exceptions = self._core.returns_exceptions
+            return_exceptions = partial or self._core.returns_exceptions
         with self._watch(timeout, progress) as watch:
             while not self._reader.has_ended:
-                self._advance(watch, watch.next_wait())
+                self._advance(watch, watch.next_wait(), partial)
+            if partial:
+                # The hub has not objected to a recall, so only the status can tell a later call about one.
+                with _waiting.until(watch.deadline):
+                    self.status()
+        self._core.check_recall(partial)
         outcomes = [self._outcomes[item] for item in range(len(self._outcomes))]
         job_error = self._reader.job_error
         if not return_exceptions:
@@ -118,7 +132,12 @@ class PythonJob(TaskJob[T]):
         return cast(T, values[0] if self._core.is_single else values)
 
     def as_completed(
-        self, timeout: float | None = None, *, progress: bool | None = None, return_exceptions: bool | None = None
+        self,
+        timeout: float | None = None,
+        *,
+        progress: bool | None = None,
+        return_exceptions: bool | None = None,
+        partial: bool = False,
     ) -> Iterator[tuple[int, Any]]:
         """Yield the position and the value of each call as soon as it has finished. The rest is as for `result`.
 
@@ -126,14 +145,15 @@ class PythonJob(TaskJob[T]):
         """
         reader = Reader(self._core)
         if return_exceptions is None:
-            return_exceptions = self._core.returns_exceptions
+            return_exceptions = partial or self._core.returns_exceptions
         with self._watch(timeout, progress) as watch:
             while not reader.has_ended:
-                for item, value, has_failed in reader.read(watch, watch.next_wait()):
+                for item, value, has_failed in reader.read(watch, watch.next_wait(), partial=partial):
                     if has_failed and not return_exceptions:
                         raise value.with_traceback(None)
                     watch.live.make_way()
                     yield item, value
+        self._core.check_recall(partial)
         if reader.job_error and not self._core.count():
             # The job has no calls, so no outcome has carried its error.
             raise reader.job_error
@@ -199,20 +219,21 @@ class PythonJob(TaskJob[T]):
                 self._core.output.show_running()
             watch.live.show(self._core.output.live_lines())
 
-    def _advance(self, watch: Watch, wait: float) -> bool:
+    def _advance(self, watch: Watch, wait: float, partial: bool = False) -> bool:
         """Read further outcomes for `result`, unless another thread does. Return whether all have been read."""
         if self._reader_lock.acquire(timeout=wait):
             try:
                 if not self._reader.has_ended:
-                    self._reader.read(watch, wait, self._outcomes)
+                    self._reader.read(watch, wait, self._outcomes, partial=partial)
             finally:
                 self._reader_lock.release()
         return self._reader.has_ended
 
-    def _save(self, folder: Path) -> None:
+    def _save(self, folder: Path, partial: bool) -> None:
         """Download the changes to the job's working directory or, if it has none, the output files of its calls."""
         if self._core.is_in_place:
             raise ForgeError("with `local()`, calls write straight to your folder, so there is nothing to download")
+        self._core.check_recall(partial)
         self._core.warn_of_doubts()
         request = self._core.status.get("request") or self.status()["request"]
         if request["spec"].get("workdir"):
@@ -281,16 +302,20 @@ class Reader:
         #: What the job was waiting for when its status was last fetched, for the progress bar.
         self._waiting_note = ""
 
-    def read(self, watch: Watch, wait: float, collect_into: dict[int, Outcome] | None = None) -> list[Outcome]:
+    def read(
+        self, watch: Watch, wait: float, collect_into: dict[int, Outcome] | None = None, *, partial: bool = False
+    ) -> list[Outcome]:
         """Return the next outcomes, after waiting up to `wait` seconds for some.
 
         The outcomes are also stored in `collect_into`, by item, before the reader advances to the next page. So an
         interruption loses nothing: the same page is read again.
+
+        Unless `partial` is set, the hub refuses the values of a recalled job, which raises `JobRecalledError`.
         """
         with _waiting.until(watch.deadline):
             self._job.check_trust()
             self._refresh_status_if_due(watch)
-            outcomes, next_page_token = self._read_page(wait)
+            outcomes, next_page_token = self._read_page(wait, partial)
             if not next_page_token:
                 outcomes += self._finish(watch)
             if collect_into is not None:
@@ -300,11 +325,12 @@ class Reader:
             self._show_progress(watch)
             return outcomes
 
-    def _read_page(self, wait: float) -> tuple[list[Outcome], str | None]:
+    def _read_page(self, wait: float, partial: bool) -> tuple[list[Outcome], str | None]:
         """Download a page of outcomes and their output files. Return the outcomes and the next page's token."""
         job = self._job
         seconds_until_refresh = max(0, self._status_fetched_at + REFRESH_SECONDS - time.monotonic())
-        page, headers = job.transport.retrying(lambda node: self._download(node, min(wait, seconds_until_refresh)))
+        wait = min(wait, seconds_until_refresh)
+        page, headers = job.transport.retrying(lambda node: self._download(node, wait, partial))
         outcomes = self._read_frames(page, headers.get("Forge-Value-Digest"))
         self._count(outcomes)
         if job.destination:
@@ -339,10 +365,10 @@ class Reader:
         if job.output:
             watch.live.show(job.output.live_lines())
 
-    def _download(self, node: str, wait: float) -> tuple[memoryview, Mapping[str, str]]:
+    def _download(self, node: str, wait: float, partial: bool) -> tuple[memoryview, Mapping[str, str]]:
         """Return the next page, which is valid until the next download, and its headers."""
         job = self._job
-        query = {"page_token": self._page_token}
+        query = {"page_token": self._page_token, "partial": "true" if partial else None}
         with job.transport.send(node, "GET", f"{job.path}/values", query=query, wait=wait, stream=True) as response:
             size = int(response.headers.get("Content-Length", 0))
             if size < _BUFFERED_BYTES_MIN or "Content-Encoding" in response.headers:
@@ -385,7 +411,7 @@ class Reader:
         else:
             job.wait(watch)
         job.has_read_all_outcomes = True
-        job.warn_of_doubts()  # Such as a recall, or checks that verification has skipped.
+        job.warn_of_doubts()  # Such as checks that verification has skipped.
         if has_all_outcomes:
             return []
         self.job_error = job.error()

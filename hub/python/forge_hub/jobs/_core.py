@@ -7,11 +7,21 @@ from typing import Any
 
 from ..display._progress import Watch
 from ..display._screen import plain
-from ..errors import JobCancelledError, JobError, JobFailedError, hints, warn
+from ..errors import (
+    ConflictError,
+    ForgeError,
+    JobCancelledError,
+    JobError,
+    JobFailedError,
+    JobRecalledError,
+    hints,
+    warn,
+)
 from ..files._destination import WorkdirDestination
 from ..transport._transport import Transport
 
 FINISHED = ("succeeded", "failed", "cancelled")
+PARTIAL_HINT = "to get the results as they are, pass `partial=True`"
 
 
 class JobCore:
@@ -62,10 +72,36 @@ class JobCore:
             if discarded := self.transport.json("GET", f"{self.path}/tasks/summary").get("discarded"):
                 warn("; ".join([discarded["detail"], *hints(discarded)]))
 
+    def recall_error(self) -> JobRecalledError | None:
+        """Return the exception for a job whose last status says that it was recalled."""
+        if not (recall := self.status.get("recall")):
+            return None
+        detail = f"job {self.id} was recalled: {recall['detail']}"
+        return JobRecalledError(detail, "recalled", [*hints(recall), PARTIAL_HINT], self.id)
+
+    def shortfall(self) -> ForgeError | None:
+        """Return the exception that says why the job's results are not whole, or None if they are."""
+        state = self.status["state"]
+        if state == "succeeded":
+            return self.recall_error()
+        description = {"failed": "failed", "cancelled": "was cancelled"}.get(state, f"is {state}")
+        detail = f"job {self.id} {description}, so its results are incomplete"
+        if state == "cancelled":
+            return JobCancelledError(detail, "cancelled", [PARTIAL_HINT], self.id)
+        if state == "failed":
+            error = self.status["error"]
+            return JobFailedError(detail, error["code"], [*hints(error), PARTIAL_HINT], self.id)
+        return ConflictError(detail, "not_finished", ["wait for the job with `wait()`", PARTIAL_HINT])
+
+    def check_recall(self, partial: bool) -> None:
+        """Raise if the last status says that the job was recalled. With `partial`, only warn."""
+        if error := self.recall_error():
+            if not partial:
+                raise error
+            warn(error.detail)
+
     def warn_of_doubts(self) -> None:
         result = self.status["result"] or {}
-        if recall := self.status.get("recall"):
-            warn("; ".join([f"job {self.id} was recalled: {recall['detail']}", *hints(recall)]))
         verification = self.status.get("verification")
         if verification and (result.get("skipped_checks") or verification["outvoted"]):
             warn(f"job {self.id}: {plain(verification.get('summary') or 'some checks were skipped or have failed')}")

@@ -5,14 +5,13 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import warnings
 from collections.abc import Generator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
 from ..display import _display
 from ..display._progress import Watch
-from ..errors import ConflictError, ForgeError, ForgeWarning, hints
+from ..errors import ConflictError, ForgeError, hints
 from ..files import _saving
 from ..transport import _waiting
 from ..transport._transport import Transport
@@ -73,7 +72,7 @@ class Job(Generic[T]):
             self._core.save_changes()
         return self
 
-    def result(self, timeout: float | None = None, *, progress: bool | None = None) -> T:
+    def result(self, timeout: float | None = None, *, progress: bool | None = None, partial: bool = False) -> T:
         """Wait for the job and return its result. Ctrl-C stops waiting, and leaves the job running.
 
         Parameters
@@ -82,18 +81,26 @@ class Job(Generic[T]):
             Seconds to wait. By default, there is no limit.
         progress : bool, optional
             Whether to show a progress bar. By default, terminals and notebooks get one after half a second.
+        partial : bool, optional
+            Return a result that has been recalled, or the tasks of a program whose job did not succeed.
 
         Raises
         ------
         JobFailedError, JobCancelledError
             If the job has no result.
+        JobRecalledError
+            If its result may be wrong.
         TimeoutError
             If it has not finished in time. It keeps running.
         """
-        if self._result is None:
-            with self._watch(timeout, progress) as watch, _waiting.until(watch.deadline):
-                self._result = (self._collect(watch),)
-        return self._result[0]
+        if self._result is not None:
+            self._core.check_recall(partial)
+            return self._result[0]
+        with self._watch(timeout, progress) as watch, _waiting.until(watch.deadline):
+            result = self._collect(watch, partial)
+        if self._core.shortfall() is None:
+            self._result = (result,)
+        return result
 
     def __await__(self) -> Generator[Any, None, T]:
         # Most programs never need asyncio, which is slow to import.
@@ -142,14 +149,26 @@ class Job(Generic[T]):
         """
         return self._resubmit(self._retry_request(), options)
 
-    def save(self, folder: str | os.PathLike[str]) -> Path:
-        """Wait for the job, download its output files like ``forge job result --save``, and return the folder."""
+    def save(self, folder: str | os.PathLike[str], *, partial: bool = False) -> Path:
+        """Wait for the job, download its output files like ``forge job result --save``, and return the folder.
+
+        Parameters
+        ----------
+        partial : bool, optional
+            Save the files that exist, even if the job did not succeed or has been recalled.
+
+        Raises
+        ------
+        JobFailedError, JobCancelledError, JobRecalledError
+            If the files are incomplete or may be wrong. Nothing is saved then.
+        """
+        self._refresh_if_finished()
         with self._watch(None, None) as watch:
             self._follow(watch)
+        if not partial:
+            self._check_whole()
         folder = Path(folder).expanduser()
-        self._save(folder)
-        if self.state != "succeeded":
-            warnings.warn(f"job {self.id} did not succeed, so its output files are incomplete", ForgeWarning, 2)
+        self._save(folder, partial)
         return folder
 
     def save_receipt(self, file: str | os.PathLike[str] | None = None) -> Path:
@@ -200,6 +219,17 @@ class Job(Generic[T]):
             with contextlib.suppress(ForgeError, TimeoutError), _waiting.without_retries():
                 self._core.status = self._core.transport.json("GET", self._core.path) | known
 
+    def _refresh_if_finished(self) -> None:
+        """Fetch the status of a job that needs no waiting, because it may have been recalled since it finished."""
+        if self._core.finished():
+            self.status()
+
+    def _check_whole(self) -> None:
+        """Raise unless the job, which has finished, has succeeded and has not been recalled."""
+        if self._core.status["state"] != "succeeded":
+            raise self._core.error()
+        self._core.check_recall(partial=False)
+
     def _watch(self, timeout: float | None, progress: bool | None) -> Watch:
         return Watch(self.id, timeout, self._core.progress if progress is None else progress)
 
@@ -213,25 +243,34 @@ class Job(Generic[T]):
             self._core.poll(watch, wait)
         return self._core.finished()
 
-    def _collect(self, watch: Watch) -> T:
+    def _collect(self, watch: Watch, partial: bool) -> T:
         """Wait for the job and return its result. A kind that reads results while the job runs overrides this."""
+        self._refresh_if_finished()
         self._core.wait(watch)
         watch.bar.close()
         self._core.save_changes()
-        if self._core.status["state"] != "succeeded":
-            raise self._core.error()
+        if partial:
+            self._core.check_recall(partial)
+        else:
+            self._check_whole()
         self._core.warn_of_doubts()
         return self._read()
 
     def _read(self) -> T:
-        """Return the result of the job, which has succeeded. By default, that is its result document."""
-        return cast(T, self._core.transport.json("GET", f"{self._core.path}/result"))
+        """Return the result of the job, which the caller has checked. By default, that is its result document."""
+        return cast(T, self._core.transport.json("GET", self._document_path()))
 
-    def _save(self, folder: Path) -> None:
-        if self.state != "succeeded":
+    def _document_path(self) -> str:
+        """Return the REST path of the result document. If the job is known to be recalled, it asks for that result."""
+        if self._core.status["state"] != "succeeded":
             raise self._core.error()
+        return f"{self._core.path}/result{'?partial=true' if self._core.status.get('recall') else ''}"
+
+    def _save(self, folder: Path, partial: bool) -> None:
+        path = self._document_path()
+        self._core.check_recall(partial)
         self._core.warn_of_doubts()
-        _saving.save_result(self._core.transport, self.id, folder)
+        _saving.save_result(self._core.transport, self.id, path, folder)
 
     def _retry_request(self) -> dict[str, Any]:
         return {}

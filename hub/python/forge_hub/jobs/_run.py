@@ -95,10 +95,11 @@ class CommandJob(TaskJob[TaskTable]):
         return folder
 
     def _read(self) -> TaskTable:
-        return self.tasks()
+        return self._table(None)
 
-    def _save(self, folder: Path) -> None:
-        _program.run(self._core.transport, ["job", "result", self.id, "-o", "json", f"--save={folder}"])
+    def _save(self, folder: Path, partial: bool) -> None:
+        flags = ["--partial"] if partial else []
+        _program.run(self._core.transport, ["job", "result", self.id, "-o", "json", f"--save={folder}", *flags])
 
 
 def submit(

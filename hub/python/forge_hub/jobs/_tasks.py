@@ -14,7 +14,7 @@ from urllib.parse import quote
 
 from ..display import _display
 from ..display._screen import plain
-from ..errors import ConflictError, JobError, JobFailedError, NotFoundError, hints
+from ..errors import ConflictError, ForgeError, JobError, JobFailedError, NotFoundError, hints
 from ..files import _blobs
 from ..transport import _program
 from ..transport._transport import Transport
@@ -127,11 +127,22 @@ def _row(task: Task) -> dict[str, Any]:
 class TaskTable(list[Task]):
     """A list of tasks that displays as a table."""
 
-    def to_pandas(self) -> pandas.DataFrame:
+    #: Why the tasks were not the job's whole result when they were listed.
+    _shortfall: ForgeError | None = None
+
+    def to_pandas(self, *, partial: bool = False) -> pandas.DataFrame:
         """Return one row for each task, with its parameters, fields, state and measurements.
 
         A parameter whose values are all numbers becomes a numeric column, unless one has leading zeros.
+
+        Parameters
+        ----------
+        partial : bool, optional
+            Return the table even if the job has failed, was cancelled, is unfinished or has been recalled. Otherwise
+            that raises. The table of an open job, or of the tasks in one state, needs this only after a recall.
         """
+        if self._shortfall and not partial:
+            raise self._shortfall.with_traceback(None)
         import pandas
 
         if not self:
@@ -184,8 +195,12 @@ class TaskJob(Job[T]):
 
     def tasks(self, state: str | None = None) -> TaskTable:
         """Return the tasks, or only those in one state, without waiting. This works after a failure too."""
-        rows = self._core.transport.items(f"{self._core.path}/tasks", {"state": state})
-        return TaskTable(self._task(row) for row in rows)
+        # The status is read first, because a job that finishes meanwhile does not make the earlier rows complete.
+        is_part = self.status().get("open") or state is not None
+        shortfall = self._core.recall_error() if is_part else self._core.shortfall()
+        table = self._table(state)
+        table._shortfall = shortfall  # noqa: SLF001
+        return table
 
     def log(self, task: int = 0, stream: Literal["stdout", "stderr"] = "stdout", attempt: int | None = None) -> str:
         """Return what a task has printed so far. A gap in a log that exceeded `log_limit` is marked."""
@@ -227,6 +242,10 @@ class TaskJob(Job[T]):
         if folder is not None:
             arguments.append(os.path.abspath(folder))
         return Path(json.loads(_program.run(self._core.transport, arguments))["folder"])
+
+    def _table(self, state: str | None) -> TaskTable:
+        rows = self._core.transport.items(f"{self._core.path}/tasks", {"state": state})
+        return TaskTable(self._task(row) for row in rows)
 
     def _task(self, row: Mapping[str, Any]) -> Task:
         copied = {name: row.get(name) for name in ("task", "params", "fields", "phase", "live", "attempt", *_COLUMNS)}

@@ -57,8 +57,8 @@ class BuiltinJob(Job[T]):
             result = dataclasses.replace(result, model=request["spec"]["model"])
         return cast(T, self._label(result) if self._label else result)
 
-    def _save(self, folder: Path) -> None:
-        super()._save(folder)
+    def _save(self, folder: Path, partial: bool) -> None:
+        super()._save(folder, partial)
         self._document(is_labelled=False)
 
     def _document(self, *, is_labelled: bool) -> Any:
