@@ -7,6 +7,7 @@ use alloc::vec::Vec;
 use core::ops::Range;
 use forge_contract::adapter::{Blobs, Fault};
 use forge_event::Digest;
+use forge_spec::csv;
 use forge_spec::json::write;
 
 /// Size of an encoded row.
@@ -56,17 +57,8 @@ impl Row {
         let Row { track, member, loss, ground_up, max_wind, points_hit } = self;
         write(out, format_args!("{track},{member},{loss:?},0x{:016x},", loss.to_bits()));
         write(out, format_args!("{max_wind:?},0x{:016x},{points_hit},{rate:?},{ground_up:?},", max_wind.to_bits()));
-        csv_field(id, out);
+        out.push_str(&csv::cell(id));
         out.push('\n');
-    }
-}
-
-/// Appends a text as a CSV field, quoted if necessary.
-pub fn csv_field(text: &str, out: &mut String) {
-    if text.contains([',', '"', '\r', '\n']) {
-        write(out, format_args!("\"{}\"", text.replace('"', "\"\"")));
-    } else {
-        out.push_str(text);
     }
 }
 

@@ -9,7 +9,7 @@
 //! Source: J. von Neumann et al., "The mean square successive difference", Ann. Math. Stat. 12 (1941) 153.
 
 use super::classes::SEPARATOR;
-use super::elt::{ROW_BYTES, csv_field, pieces_from};
+use super::elt::{ROW_BYTES, pieces_from};
 use super::formats::{ShardResult, decode};
 use super::result::{CatModelResult, Group};
 use super::spec::Spec;
@@ -21,6 +21,7 @@ use alloc::vec::Vec;
 use core::ops::RangeInclusive;
 use forge_contract::adapter::{Blobs, Fault};
 use forge_event::Digest;
+use forge_spec::csv;
 use forge_spec::json::write;
 use forge_spec::results::Float;
 use serde::{Deserialize, Serialize};
@@ -197,7 +198,7 @@ pub fn add_to_result(
 /// Appends each value of a label as a CSV field with its comma.
 fn write_label(label: &str, out: &mut String) {
     for value in label.split(SEPARATOR) {
-        csv_field(value, out);
+        out.push_str(&csv::cell(value));
         out.push(',');
     }
 }

@@ -114,6 +114,18 @@ fn labels_are_those_of_the_file() {
 }
 
 #[test]
+fn labels_and_storm_ids_are_guarded_only_if_a_spreadsheet_would_execute_them() {
+    let tracks = "track,node,dt_h,lat,lon,pcen_mb\n=A1,0,0,25,-80,950\n-7,0,0,25,-80,950\n";
+    let exposure = "lat,lon,value,zone\n25,-80,1,@SUM(A1)\n25,-80,1,-O2\n";
+    let job = Job::new(tracks, exposure, json!({"years": 1, "group_by": ["zone"]}));
+    let document = job.run();
+    let elt = job.elt(&document);
+    assert!(elt.contains(",\"'=A1\"\n") && elt.ends_with(",-7\n"), "{elt}");
+    let table = table(&job, &document);
+    assert!(table.contains("\n\"'@SUM(A1)\",") && table.contains("\n-O2,"), "{table}");
+}
+
+#[test]
 fn location_without_a_class_gets_the_default_curve_and_a_warning() {
     let exposure = "lat,lon,value,class\n25.7,-80.2,1e6,\n";
     let spec = json!({"vulnerability_by": "class", "vulnerabilities": {"wood": {"v_half": 40}}});
