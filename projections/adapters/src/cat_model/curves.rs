@@ -87,14 +87,17 @@ impl Exceedance {
     /// are found by computing a confidence interval for `rate`, and looking up the loss at each end of it.
     pub fn interval(&self, loss: f64, rate: f64, ensemble: &Ensemble<'_>) -> Interval {
         let margin = Z_95 * ensemble.standard_error(|event| exceeds(event, loss));
-        if margin == 0.0 || rate.is_infinite() {
+        // If even the largest event is more frequent than `rate`, the events say nothing about rarer losses.
+        let is_beyond_events = self.rate_of_largest().is_some_and(|largest| largest > rate);
+        if (margin == 0.0 && !is_beyond_events) || rate.is_infinite() {
             return Interval { loss, low: loss, high: loss };
         }
         // A count of rare events is discrete and skewed. The two corrections cancel at the lower end of its interval,
         // and add up to one event at the upper end.
         let event_rate = self.event_rate(loss);
         let low = self.smallest(|exceeded| exceeded <= rate + margin + event_rate);
-        let high = if margin < rate { self.smallest(|exceeded| exceeded <= rate - margin) } else { f64::INFINITY };
+        let has_upper_bound = margin < rate && !is_beyond_events;
+        let high = if has_upper_bound { self.smallest(|exceeded| exceeded <= rate - margin) } else { f64::INFINITY };
         Interval { loss, low, high }
     }
 
@@ -157,7 +160,7 @@ impl Annual {
     /// Returns the aggregate annual (AEP) loss for a return period.
     ///
     /// The confidence interval is based on order statistics, whose ranks allow for the sampling error of both the
-    /// simulated years and the perturbed tracks. As in [`Exceedance::interval`], the lower bound allows for one more
+    /// simulated years and the events. As in [`Exceedance::interval`], the lower bound allows for one more
     /// event, which has the rate `event_rate`.
     pub fn loss(&self, period: f64, event_rate: f64, ensemble: &Ensemble<'_>) -> Interval {
         let loss = quantile(&self.sorted, period);
@@ -195,7 +198,7 @@ impl Annual {
     }
 
     /// Returns the tail value at risk (TVaR), which is the mean loss of the worst `1/period` of years, and its standard
-    /// error. The error combines that of the perturbed tracks with that of the simulated years, which is estimated from
+    /// error. The error combines that of the events with that of the simulated years, which is estimated from
     /// the spread between batches of years.
     ///
     /// The standard error is NaN if a batch has fewer than `period` years.

@@ -166,7 +166,7 @@ fn losses(
         let Some(annual) = &annual else { continue };
         let mut aep = annual.loss(return_period, curve.event_rate(oep.loss), ensemble);
         let (loss, mut stderr) = annual.tail(return_period, ensemble);
-        // Without an upper bound for the OEP, there are too few perturbed storms, and simulating more years cannot make
+        // Without an upper bound for the OEP, there are too few storms, and simulating more years cannot make
         // up for the missing events. The OEP's lower bound still holds for the AEP, because a year's total is at least
         // its largest event.
         if oep.high.is_infinite() {
@@ -231,9 +231,10 @@ fn range_warnings(spec: &Spec, gross: &Losses, rate_of_largest: Option<f64>) -> 
         ));
     }
     if let Some(Loss { return_period, .. }) = gross.oep.iter().find(|point| point.is_unbounded()) {
+        let fix = if spec.members == 0 { "use a longer catalogue" } else { "use more `members`" };
         warnings.push(format!(
             "at return periods of {return_period} years or more, there are too few events for an upper confidence \
-             bound; use more `members`"
+             bound; {fix}"
         ));
     }
     if let Some(years) = spec.years_simulated

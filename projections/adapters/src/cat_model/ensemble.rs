@@ -1,8 +1,12 @@
-//! The sampling error that comes from perturbing the tracks.
+//! The sampling error of a job's events.
 //!
 //! To first order, every statistic changes by a sum over the events of their rate times a function of their loss, the
 //! statistic's influence function. The events of one track are independent draws, so such a sum has the variance of a
 //! stratified sample. The tracks themselves count as given: the length of the historical record is no source of error.
+//!
+//! A job without perturbed copies has only the tracks as its sample. Each track then counts as one draw of a Poisson
+//! process, so the error is that of the record. Without it, more simulated years would narrow an interval down to the
+//! loss of a single historical storm.
 //!
 //! Source: R. S. Woodruff, "Confidence intervals for medians and other position measures", JASA 47 (1952) 635.
 
@@ -25,14 +29,10 @@ impl Ensemble<'_> {
         self.losses.iter().enumerate().map(move |(cell, loss)| (*loss, self.spec.cell_rate(cell / cells_per_track)))
     }
 
-    /// Returns the standard error of `Σ rate · influence(loss)`, which is 0 without perturbed tracks. An event without a
-    /// loss has no influence.
+    /// Returns the standard error of `Σ rate · influence(loss)`. An event without a loss has no influence.
     ///
     /// The error is `√Σ λ² s² / n`, where each track has the annual rate λ, and its n events have the variance s².
     pub fn standard_error(&self, influence: impl Fn(f64) -> f64) -> f64 {
-        if self.spec.members == 0 {
-            return 0.0;
-        }
         let n = self.spec.cells_per_track() as usize;
         let mut draws = Vec::with_capacity(n);
         let squares = self.losses.chunks(n).enumerate().map(|(track, losses)| {
@@ -46,7 +46,7 @@ impl Ensemble<'_> {
 }
 
 /// Returns the sample variance. That is undefined for a single draw, so the square of the draw is returned instead,
-/// which tends to overestimate the variance.
+/// which is the variance of its contribution to a Poisson sum.
 fn variance(draws: &[f64]) -> f64 {
     if let [draw] = draws {
         return draw * draw;

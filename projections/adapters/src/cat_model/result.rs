@@ -90,8 +90,9 @@ impl Document for CatModelResult {
             required(name, list_of(Type::Object([&point, more].concat())), description)
         };
         let interval = |presence: fn(&'static str, Type, &'static str) -> Field| {
-            let low = "Lower bound of the 95% confidence interval, which covers all the randomness in the job.";
-            let high = "Upper bound of the 95% confidence interval; infinite if there are too few synthetic tracks or \
+            let low = "Lower bound of the 95% confidence interval. It covers the synthetic tracks, or without them the \
+                length of the record, and the simulated years.";
+            let high = "Upper bound of the 95% confidence interval; infinite if there are too few events or \
                 simulated years.";
             [presence("low", Float::describe(), low), presence("high", Float::describe(), high)]
         };
@@ -120,10 +121,7 @@ impl Document for CatModelResult {
             curve(
                 "tvar",
                 "Tail value at risk (TVaR): the mean annual loss beyond the AEP loss. Empty without `years_simulated`.",
-                &[float(
-                    "stderr",
-                    "Standard error of the TVaR; NaN if there are too few synthetic tracks or simulated years.",
-                )],
+                &[float("stderr", "Standard error of the TVaR; NaN if there are too few events or simulated years.")],
             ),
         ];
         let mut fields = vec![
@@ -197,7 +195,10 @@ impl Document for CatModelResult {
         if let Some(ground_up) = &self.ground_up {
             report.statistic("Ground-up AAL", ground_up.aal().to_string());
         }
-        if self.gross.aal_stderr.finite().is_some() || !self.gross.tvar.is_empty() {
+        let has_synthetic_tracks = self.gross.aal_stderr.finite().is_some();
+        if !has_synthetic_tracks && self.gross.oep.iter().any(Loss::is_uncertain) {
+            report.explain_errors("from the length of the record and the simulated years");
+        } else if has_synthetic_tracks || !self.gross.tvar.is_empty() {
             report
                 .explain_errors("from the synthetic tracks and simulated years, and not from the length of the record");
         }
@@ -228,7 +229,7 @@ impl Document for CatModelResult {
 
 impl Losses {
     fn aal(&self) -> Summary {
-        Summary::estimate(self.aal.0, self.aal_stderr.finite())
+        annual_loss(self.aal, self.aal_stderr)
     }
 
     /// Draws the annual total loss (AEP) and the largest event loss (OEP) against the return period.
@@ -282,7 +283,7 @@ impl Losses {
 
 impl Group {
     fn cells(&self) -> Vec<String> {
-        vec![self.label.join(", "), Summary::estimate(self.aal.0, self.aal_stderr.finite()).to_string()]
+        vec![self.label.join(", "), annual_loss(self.aal, self.aal_stderr).to_string()]
     }
 }
 
@@ -306,6 +307,11 @@ impl Loss {
         if self.is_unbounded() {
             return [rough(self.loss.0), format!("at least {}", rough(low))];
         }
+        // The bounds can be nearly equal, as when many events reach a limit, but the model is never that precise.
+        if high - low < self.loss.0 / 50.0 {
+            let [loss, low, high] = [self.loss.0, low, high].map(three_digits);
+            return [loss, format!("{low} to {high}")];
+        }
         let [loss, low, high] = interval(self.loss.0, low, high);
         // A word such as "million" is written once for both bounds.
         let unit = high.find(' ').map_or("", |space| &high[space..]);
@@ -317,6 +323,18 @@ impl Loss {
 fn rough(value: f64) -> String {
     let [value, _, _] = interval(value, 0.0, 2.0 * value);
     value
+}
+
+/// Rounds to three significant digits.
+fn three_digits(value: f64) -> String {
+    let [value, _, _] = interval(value, 0.0, value / 5.0);
+    value
+}
+
+/// Rounds an average annual loss to the digits that its standard error supports, or to two if it has none.
+fn annual_loss(aal: Float, stderr: Float) -> Summary {
+    let summary = Summary::estimate(aal.0, stderr.finite());
+    if summary.error.is_some() { summary } else { Summary { number: rough(aal.0), ..summary } }
 }
 
 /// Returns an exceedance curve as a line, inside its confidence band if it has one.

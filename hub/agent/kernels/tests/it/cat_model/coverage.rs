@@ -3,6 +3,9 @@
 //! `--nocapture` shows the figures.
 
 use super::{Job, float};
+use forge_contract::adapter::Metadata;
+use forge_spec::results::Float;
+use forge_spec::results::report::Content;
 use serde_json::{Value, json};
 
 const SEEDS: usize = 200;
@@ -103,8 +106,32 @@ fn intervals_hold_whichever_error_dominates() {
 }
 
 #[test]
-fn unperturbed_tracks_have_an_exact_oep() {
-    let document = job(20, &json!({"years": 20, "return_periods": [10]})).run();
-    let [loss, low, high] = interval(&document, "oep");
-    assert!(loss > 0.0 && low == loss && high == loss, "{document}");
+fn record_without_synthetic_tracks_bounds_only_the_return_periods_that_it_resolves() {
+    let documents = [10, 174, 200]
+        .map(|period| job(120, &json!({"years": 173, "years_simulated": 20_000, "return_periods": [period]})).run());
+    let [resolved, just_beyond, beyond] = &documents;
+    for statistic in ["oep", "frequency", "aep"] {
+        let [loss, low, high] = interval(resolved, statistic);
+        assert!(low < loss && loss < high && high.is_finite(), "{statistic}: {resolved}");
+        for document in [just_beyond, beyond] {
+            let [loss, low, high] = interval(document, statistic);
+            assert!(low < loss && high.is_infinite(), "{statistic}: {document}");
+        }
+    }
+    assert_eq!(beyond["tvar"][0]["stderr"]["value"], Value::Null);
+}
+
+#[test]
+fn report_prints_only_significant_digits() {
+    let mut document = job(1, &json!({"years": 173, "years_simulated": 10, "return_periods": [200]})).run();
+    let point = |[loss, low, high]: [f64; 3]| json!([{"return_period": 200, "loss": Float(loss), "low": Float(low), "high": Float(high)}]);
+    document["aal"] = json!(Float(3765.57));
+    document["oep"] = point([136_224.0, 51_314.0, f64::INFINITY]);
+    document["aep"] = point([136_224.0, 136_204.0, 136_244.0]);
+    let format = forge_adapters::result_format("cat_model").expect("a built-in kind");
+    let report = (format.report)(document.to_string().as_bytes(), &json!({}), &Metadata::new());
+    let report = report.expect("a readable document");
+    assert_eq!(report.summary.to_string(), "3,800 per year");
+    let Content::Chart(_, table) = &report.sections[0].content else { panic!("{report:?}") };
+    assert_eq!(table.rows[0][1..5], ["140,000", "at least 51,000", "136,000", "136,000 to 136,000"]);
 }
