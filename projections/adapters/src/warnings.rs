@@ -1,7 +1,6 @@
-//! Recoverable problems in an input, handled the way the domain's established tools handle them.
+//! Recoverable problems in an input, each with a count and the location of its first occurrence.
 //!
-//! A result lists them under `warnings`, each with a count and the location of its first occurrence. With
-//! `"strict": true` in the spec they are errors instead.
+//! [`waivers`](crate::waivers) decides which of them are errors. A result lists the others under `warnings`.
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -25,7 +24,7 @@ struct Kind {
 pub struct Warnings(Vec<Kind>);
 
 impl Warnings {
-    /// Adds a one-off warning. `code` is the error code with which it fails a job whose spec sets `strict`.
+    /// Adds a one-off warning. `code` is its error code, if the job does not tolerate it.
     pub fn add(&mut self, code: FailureCode, text: impl Into<String>) {
         self.0.push(Kind { code, text: text.into(), count: None });
     }
@@ -39,6 +38,15 @@ impl Warnings {
         }
     }
 
+    /// Changes the code of the counted warnings that have `code` and occur at most `count_max` times.
+    pub fn recode_rare(&mut self, code: FailureCode, count_max: u64, new_code: FailureCode) {
+        for kind in &mut self.0 {
+            if kind.code == code && kind.count.as_ref().is_some_and(|(count, ..)| *count <= count_max) {
+                kind.code = new_code;
+            }
+        }
+    }
+
     /// Adds the warnings of another input.
     pub fn append(&mut self, other: Warnings) {
         self.0.extend(other.0);
@@ -49,7 +57,7 @@ impl Warnings {
         self.faults().map(|fault| fault.detail).collect()
     }
 
-    /// Returns one error per kind of warning, for `strict` jobs.
+    /// Returns each kind of warning with its error code.
     pub fn faults(&self) -> impl Iterator<Item = Fault> + '_ {
         self.0.iter().map(|kind| match &kind.count {
             None => Fault::new(kind.code, &*kind.text),

@@ -1,7 +1,10 @@
 //! Collects the rows of a track file, whatever its format, and turns them into complete tracks.
 
+use super::doubts::Flaws;
+use super::formats::Files;
 use super::gaps;
 use super::geo::wrapped;
+use super::header::Header;
 use super::spec::Wind;
 use super::table::{Row, fault};
 use super::tracks::{ID_BYTES, NODES_MAX, Node, ParsedNode, STEP_H_MAX, TRACK_NODES_MAX, TRACKS_MAX, millionths};
@@ -15,6 +18,10 @@ use forge_event::{Digest, FailureCode};
 
 /// A gap of more than this many hours between two points of a storm track produces a warning.
 const GAP_H: f64 = 12.0;
+/// Two points that are more than this many hours apart probably belong to different storms.
+const STORM_GAP_H: f64 = 72.0;
+/// Names of columns that hold the annual rate of a track.
+const RATES: [&str; 4] = ["rate", "annual_rate", "frequency", "weight"];
 /// A track point without wind, which replaces the whole track of a storm whose position or intensity is missing. The
 /// track cannot be dropped, because rates and the event loss table refer to tracks by their index.
 const CALM: Node = Node { dt_h: 0.0, lat: 0.0, lon: 0.0, vmax_kn: 0.0, pcen: 1010.0, penv: 1010.0, rmax_nm: f64::NAN };
@@ -77,6 +84,7 @@ pub fn rows_max(file_bytes: u64) -> u64 {
 #[derive(Debug)]
 pub struct Builder {
     pub wind: Wind,
+    has_rates: bool,
     records: Vec<Record>,
     records_max: usize,
     storms: Vec<Storm>,
@@ -89,14 +97,18 @@ pub struct Builder {
     /// The first and last year in which a storm starts.
     pub years: Option<(i32, i32)>,
     pub warnings: Warnings,
+    pub flaws: Flaws,
+    /// The error in the first row that was skipped as malformed.
+    pub first_malformed: Option<Fault>,
 }
 
 impl Builder {
     /// Creates a builder with room for the rows of a file of this size.
-    pub fn new(wind: Wind, file_bytes: u64) -> Builder {
+    pub fn new(files: &Files, file_bytes: u64) -> Builder {
         let records_max = rows_max(file_bytes) as usize;
         Builder {
-            wind,
+            wind: files.wind,
+            has_rates: files.has_rates,
             records: Vec::with_capacity(records_max),
             records_max,
             storms: Vec::new(),
@@ -105,6 +117,46 @@ impl Builder {
             current: (0, String::new()),
             years: None,
             warnings: Warnings::default(),
+            flaws: Flaws::default(),
+            first_malformed: None,
+        }
+    }
+
+    /// Warns that columns of the file are ignored, except those for which `is_known` returns true, given the column's
+    /// index and normalized name. A column is a doubt if it seems to hold something that the model would otherwise
+    /// estimate.
+    ///
+    /// `is_read` says whether some column is read for the maximum wind, the central pressure, the environmental
+    /// pressure and the radius of maximum wind.
+    pub fn report_unknown(&mut self, header: &Header, is_read: [bool; 4], is_known: impl Fn(usize, &str) -> bool) {
+        let [has_vmax, has_pcen, has_penv, has_rmax] = is_read;
+        let lacks_vmax = !has_vmax && self.wind.needs_vmax();
+        let mut unknown = Vec::new();
+        let mut rates = Vec::new();
+        let mut quantities = Vec::new();
+        for (at, name) in header.names().iter().enumerate() {
+            let has = |words: &[&str]| words.iter().any(|word| name.contains(word));
+            let is_needed = (lacks_vmax && has(&["vmax", "wind"]))
+                || (!has_pcen && has(&["pcen", "pressure", "slp"]) && !has(&["environmental"]))
+                || (!has_penv && has(&["penv"]))
+                || (!has_rmax && has(&["rmw", "rmax", "radius"]));
+            if !self.has_rates && RATES.contains(&name.as_str()) {
+                rates.push(at);
+            } else if is_needed {
+                quantities.push(at);
+            } else if !name.is_empty() && !is_known(at, name) {
+                unknown.push(at);
+            }
+        }
+        let name_it = "; if one holds a wind, pressure or radius, name it as in `vmax_kn`, `pcen_hpa` or `rmax_km`";
+        for (columns, code, fix) in [
+            (rates, FailureCode::IgnoredQuantity, "; use `rates=@rates.npy`"),
+            (quantities, FailureCode::IgnoredQuantity, name_it),
+            (unknown, FailureCode::IgnoredColumn, ""),
+        ] {
+            if !columns.is_empty() {
+                self.warnings.add(code, format!("ignored track columns: {}{fix}", header.listed(&columns)));
+            }
         }
     }
 
@@ -288,16 +340,24 @@ fn track(line: u64, records: &[Record], wind: Wind, warnings: &mut Warnings) -> 
 /// Computes the time steps of rows that are sorted by time, and drops duplicates.
 fn with_time_steps(records: &[Record], warnings: &mut Warnings) -> Result<Vec<ParsedNode>, Fault> {
     let mut parsed = Vec::with_capacity(records.len());
-    let mut latest_seconds = None;
+    let mut latest: Option<&Record> = None;
     for record in records {
         let line = u64::from(record.line);
-        let previous_seconds = latest_seconds.replace(record.seconds);
-        if previous_seconds == Some(record.seconds) {
-            let what = ("track point", "skipped because of a duplicate time");
-            warnings.count(FailureCode::NotAscending, what, format_args!("on line {line}"));
+        if let Some(kept) = latest.filter(|kept| kept.seconds == record.seconds) {
+            let (code, text) = if kept.fields == record.fields {
+                (FailureCode::NotAscending, "skipped because of a duplicate time")
+            } else {
+                (FailureCode::AmbiguousTrack, "skipped for conflicting with another of the same storm and time")
+            };
+            warnings.count(code, ("track point", text), format_args!("on line {line}"));
             continue;
         }
-        let node = Node::new(previous_seconds.map_or(0, |previous| record.seconds - previous), record.fields);
+        let previous = latest.replace(record);
+        let node = Node::new(previous.map_or(0, |previous| record.seconds - previous.seconds), record.fields);
+        if node.dt_h > STORM_GAP_H {
+            let what = ("track segment", "longer than 72 hours; give each storm its own ID");
+            warnings.count(FailureCode::AmbiguousTrack, what, format_args!("on line {line}"));
+        }
         if node.dt_h > STEP_H_MAX {
             let detail = format!("time step of {:?} hours exceeds the limit of {STEP_H_MAX}", node.dt_h);
             return Err(fault(line, FailureCode::OutOfRange, &detail));

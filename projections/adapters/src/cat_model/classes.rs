@@ -88,7 +88,7 @@ impl<'a> Classes<'a> {
         }
         if is_missing(name) {
             let what = ("location", "given the curve `vulnerability` for lack of a value in `vulnerability_by`");
-            warnings.count(FailureCode::MissingValue, what, format_args!("on line {}", row.line));
+            warnings.count(FailureCode::BlankField, what, format_args!("on line {}", row.line));
             return Ok(0);
         }
         let detail = format!(

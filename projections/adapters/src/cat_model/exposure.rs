@@ -7,6 +7,7 @@ use super::elt::floats;
 use super::formats::{Files, POINT_BYTES};
 use super::geo::wrapped;
 use super::header::Header;
+use super::ignored::Ignored;
 use super::perils::Scope;
 use super::table::{Row, each_row, fault, is_missing};
 use super::terms::{self, STEPS_MAX, Step, VALUE_MAX};
@@ -17,37 +18,11 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use forge_contract::adapter::{Blobs, Fault};
 use forge_event::{Digest, FailureCode};
+use forge_spec::faults::excerpt;
 
 pub const POINTS_MAX: usize = 1 << 21;
 /// Number of points in a leaf of the k-d tree.
 pub const LEAF_POINTS: usize = 32;
-
-/// Endings of the names of columns that only identify a location, and so can be ignored without a warning.
-const LABELS: [&str; 16] = [
-    "id",
-    "name",
-    "number",
-    "address",
-    "street",
-    "city",
-    "county",
-    "state",
-    "country",
-    "countrycode",
-    "areacode",
-    "postalcode",
-    "zip",
-    "geometry",
-    "oedversion",
-    "index",
-];
-/// Parts of the names of columns that hold policy terms.
-const TERMS: [&str; 9] = ["ded", "lim", "cover", "attach", "excess", "layer", "share", "partici", "isaggregate"];
-
-/// Returns whether a column's name suggests that it holds a policy term.
-fn is_term(column: &str) -> bool {
-    TERMS.iter().any(|part| column.contains(part))
-}
 
 /// A point of the exposure: an insured location, with its position and value.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -143,7 +118,7 @@ impl Exposure {
             return Err(exposure.warnings.faults().next().unwrap_or(no_rows));
         }
         if let Some(reader) = reader {
-            reader.report_ignored(&mut exposure.warnings);
+            reader.ignored.report(&reader.header, &mut exposure.warnings);
             exposure.labels = reader.classes.labels;
         }
         exposure.total_value = total(exposure.locations.iter().map(|location| location.point.value));
@@ -238,9 +213,7 @@ struct Reader<'a> {
     perils: [Option<usize>; 2],
     currency: Option<usize>,
     first_currency: String,
-    /// The columns that the model does not read, each with whether a row has had a value other than 0 in it. Such a
-    /// column gets a warning.
-    ignored: Vec<(usize, bool)>,
+    ignored: Ignored,
     steps: Vec<Step>,
 }
 
@@ -258,14 +231,11 @@ impl<'a> Reader<'a> {
             None => [None; 3],
         };
         let perils = [header.find(&["locperilscovered"])?, header.find(&["locperil"])?];
-        let currency = header.find(&["loccurrency", "currency"])?;
+        let currency =
+            header.find(&["loccurrency", "currency", "currency_code", "currencycode", "ccy", "value_unit"])?;
         let mut used = classes.used();
         used.extend(terms.used().chain([lat, lon]).chain(perils.into_iter().flatten()).chain(currency));
-        let is_label = |name: &str| name.is_empty() || LABELS.iter().any(|label| name.ends_with(label));
-        let ignored =
-            header.names().iter().enumerate().filter(|(column, name)| !used.contains(column) && !is_label(name));
-        // The flag is set once a row has a value in the column.
-        let ignored = ignored.map(|(column, _)| (column, false)).collect();
+        let ignored = Ignored::new(&header, &used);
         let key = key.into_iter().flatten().collect();
         let first_currency = String::new();
         let steps = Vec::new();
@@ -286,30 +256,38 @@ impl<'a> Reader<'a> {
         let value = self.terms.read(&self.header, row, &mut self.steps, warnings)?;
         let mut warn = |code, what| exposure.warnings.count(code, what, format_args!("on line {}", row.line));
         let (Some(lat), Some(lon), Some(value)) = (lat, lon, value) else {
-            warn(FailureCode::MissingValue, ("exposure point", "skipped because `lat`, `lon` or `value` is missing"));
+            // A blank insured value is 0 in an OED file, and unknown in any other.
+            let is_worthless = value.map_or(self.terms.has_coverages(), |value| value == 0.0);
+            if is_worthless || scope == Scope::Uncovered {
+                warn(FailureCode::BlankField, ("exposure row", "skipped for insuring nothing against wind"));
+            } else {
+                let what = ("exposure point", "skipped because `lat`, `lon` or `value` is missing");
+                warn(FailureCode::MissingValue, what);
+            }
             return Ok(());
         };
         if scope != Scope::Terms {
             self.steps.clear();
         }
         if scope != Scope::Uncovered
+            && value > 0.0
             && let Some(column) = self.currency
+            && !is_missing(row.field(column))
         {
             let currency = row.field(column);
             if self.first_currency.is_empty() {
                 self.first_currency.push_str(currency);
-            } else if !currency.is_empty() && !currency.eq_ignore_ascii_case(&self.first_currency) {
-                let what = ("location", "in another currency than the first, added without conversion");
-                warn(FailureCode::MixedCurrencies, what);
+            } else if !currency.eq_ignore_ascii_case(&self.first_currency) {
+                let first = excerpt(&self.first_currency);
+                let text = format!("in another currency than `{first}`, which the model cannot convert");
+                exposure.warnings.count(
+                    FailureCode::MixedCurrencies,
+                    ("location", &text),
+                    format_args!("on line {}", row.line),
+                );
             }
         }
-        // Note which ignored columns deserve a warning. Blanks, zeros and the terms for other perils do not.
-        for (column, has_value) in self.ignored.iter_mut().filter(|(_, has_value)| !has_value) {
-            let text = row.field(*column);
-            *has_value = !is_missing(text)
-                && !text.bytes().all(|byte| b"0.,".contains(&byte))
-                && (scope == Scope::Terms || !is_term(&self.header.names()[*column]));
-        }
+        self.ignored.add_row(&self.header, row, scope, !self.steps.is_empty());
         let Exposure { locations, steps, warnings, .. } = exposure;
         let curve = if scope == Scope::Uncovered { 0 } else { self.classes.curve(&self.header, row, warnings)? };
         if locations.len() == POINTS_MAX || steps.len() + self.steps.len() > STEPS_MAX {
@@ -334,23 +312,5 @@ impl<'a> Reader<'a> {
         }
         let parts: Vec<&str> = self.key.iter().map(|column| row.field(*column)).collect();
         u64::from_le_bytes(Digest::of(parts.join("\n").as_bytes()).0.as_chunks().0[0])
-    }
-
-    /// Warns about the columns that have values but were not read.
-    fn report_ignored(&self, warnings: &mut Warnings) {
-        let ignored = self.ignored.iter().filter(|(_, has_value)| *has_value).map(|(column, _)| *column);
-        let (terms, others): (Vec<usize>, Vec<usize>) =
-            ignored.partition(|column| is_term(&self.header.names()[*column]));
-        if !terms.is_empty() {
-            let names = self.header.listed(&terms);
-            warnings.add(
-                FailureCode::IgnoredTerms,
-                format!("unsupported policy terms, which the losses do not reflect: {names}"),
-            );
-        }
-        if !others.is_empty() {
-            warnings
-                .add(FailureCode::IgnoredColumn, format!("ignored exposure columns: {}", self.header.listed(&others)));
-        }
     }
 }

@@ -1,10 +1,12 @@
 //! Field descriptions for `cat_model` specs.
 
+use super::DOUBTS;
 use super::rates::RATE_MAX;
 use super::spec::{
     CURVES_MAX, GROUP_COLUMNS_MAX, MEMBERS_MAX, PERIOD_MAX, PERIODS_MAX, TABLE_MAX, WIND_NAMES, YEARS_MAX,
 };
 use super::tracks::TRACKS_MAX;
+use crate::waivers;
 use alloc::boxed::Box;
 use alloc::vec;
 use core::f64::consts::PI;
@@ -124,7 +126,7 @@ pub fn describe() -> Kind {
                 "years",
                 between(0.001, 1e9),
                 "Number of years that the track file represents. Each track gets an annual rate of 1/`years`. If this \
-                 and `rates` are omitted, it is the number of years that the tracks span, or 1 if they have no dates.",
+                 and `rates` are omitted, it is the number of years that the tracks span, and they must have dates.",
             )
             .unit("years"),
             optional(
@@ -149,6 +151,7 @@ pub fn describe() -> Kind {
                 "Selects an independent random stream for the same seed.",
             ),
             with_default("strict", Type::Boolean, false, "Treat warnings about the input files as errors."),
+            waivers::field(DOUBTS),
         ],
         variants: vec![],
         example: json!({"tracks": blob, "exposure": blob, "members": 9, "years_simulated": 10_000}),

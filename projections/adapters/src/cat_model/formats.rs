@@ -1,5 +1,6 @@
 //! Plans, payloads and results, encoded with postcard.
 
+use super::DOUBTS;
 use super::groups::Grouping;
 use super::mapping::Mapping;
 use super::spec::{Format, Spec, Wind};
@@ -8,10 +9,11 @@ use super::texts::Texts;
 use super::tracks::{ID_BYTES, NODE_BYTES};
 use super::vulnerability::Vulnerability;
 use crate::shard_size::EqualShards;
+use crate::waivers::Tolerance;
 use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::vec::Vec;
-use forge_event::Digest;
+use forge_event::{Digest, FailureCode};
 use forge_spec::encoding;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -42,6 +44,9 @@ pub struct Files {
     /// The time step, in hours, that tracks are resampled to. See `Spec::dt_h`.
     pub dt_h: Option<f64>,
     pub strict: bool,
+    pub waive: Vec<FailureCode>,
+    /// Whether the spec gives each track's rate.
+    pub has_rates: bool,
     pub vulnerability_by: Option<String>,
     /// The keys of the spec's `vulnerabilities`, in ascending order.
     pub curve_names: Vec<String>,
@@ -60,10 +65,17 @@ impl Files {
             wind,
             dt_h,
             strict,
+            waive: spec.waive.clone(),
+            has_rates: spec.rates.is_some(),
             vulnerability_by: spec.vulnerability_by.clone(),
             curve_names: spec.vulnerabilities.keys().cloned().collect(),
             group_by: spec.group_by.clone(),
         }
+    }
+
+    /// Returns which problems with the files the job tolerates.
+    pub fn tolerance(&self) -> Tolerance<'_> {
+        Tolerance { doubts: DOUBTS, is_strict: self.strict, waived: &self.waive }
     }
 }
 

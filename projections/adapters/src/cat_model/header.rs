@@ -1,7 +1,6 @@
 //! The header of a table: finds columns by name.
 
 use super::table::{Row, fault, is_data};
-use crate::warnings::Warnings;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -81,16 +80,6 @@ impl Header {
         let names: Vec<&str> = columns.iter().take(LISTED_MAX).map(|at| self.given(*at)).collect();
         let more = columns.len() - names.len();
         format!("`{}`{}", names.join("`, `"), if more > 0 { format!(" and {more} more") } else { String::new() })
-    }
-
-    /// Warns that columns of a track file are ignored. The warning lists every column that has a name, except those for
-    /// which `is_known` returns true, given the column's index and normalized name.
-    pub fn report_unknown(&self, warnings: &mut Warnings, is_known: impl Fn(usize, &str) -> bool) {
-        let unknown = self.names.iter().enumerate().filter(|(at, name)| !name.is_empty() && !is_known(*at, name));
-        let unknown = Vec::from_iter(unknown.map(|(at, _)| at));
-        if !unknown.is_empty() {
-            warnings.add(FailureCode::IgnoredColumn, format!("ignored track columns: {}", self.listed(&unknown)));
-        }
     }
 
     /// Whether a row repeats the header, as in concatenated files.

@@ -41,7 +41,7 @@ const VMAX: [&str; 21] = [
     "neumann_wind",
     "mlc_wind",
 ];
-/// Names of wind and radius columns that imply no unit, so using one gives a warning. All other accepted names come
+/// Names of wind and radius columns that imply no unit, so using one is a doubt. All other accepted names come
 /// from the IBTrACS dataset or the CLIMADA library, which use knots and nautical miles.
 const UNITLESS: [&str; 6] = ["vmax", "max_wind", "wind", "wind_speed", "rmax", "rmw"];
 const ID: [&str; 9] = ["sid", "ibtracsid", "storm_id", "track_id", "event_id", "id", "track", "storm", "usa_atcf_id"];
@@ -132,6 +132,8 @@ pub struct Reader {
     columns: Columns,
     /// The time of the previous row.
     previous: Option<Time>,
+    /// The year in which the latest storm starts, until one of its rows has had an intensity.
+    year: Option<i32>,
 }
 
 impl Columns {
@@ -168,29 +170,12 @@ impl Columns {
         if columns.quantities[..2].iter().all(Vec::is_empty) {
             return Err(columns.header.missing(&["pcen", "usa_pres", "wmo_pres", "usa_wind", "wmo_wind"]));
         }
-        let rate = columns.header.find(&["rate", "annual_rate", "frequency", "weight"])?;
-        if let Some(at) = rate {
-            let name = columns.header.listed(&[at]);
-            builder
-                .warnings
-                .add(FailureCode::IgnoredColumn, format!("ignored track column {name}; use `rates=@rates.npy`"));
-        }
-        let is_radius = |name: &str| ["rmw", "rmax", "radius"].iter().any(|word| name.contains(word));
-        let has_rmax = !columns.quantities[3].is_empty();
-        let unread_radius =
-            if has_rmax { None } else { columns.header.names().iter().position(|name| is_radius(name)) };
-        if let Some(at) = unread_radius {
-            let name = columns.header.listed(&[at]);
-            let fix = "if it is the radius of maximum wind, name it `rmax_km` or `rmax_nm`";
-            builder.warnings.add(FailureCode::IgnoredColumn, format!("ignored track column {name}; {fix}"));
-        }
         let Columns { id, basin, season, agency, track_type, .. } = columns;
         let mut known_columns = Vec::from([time, lat, lon]);
-        known_columns.extend([id, basin, season, agency, track_type, rate, unread_radius].into_iter().flatten());
+        known_columns.extend([id, basin, season, agency, track_type].into_iter().flatten());
         known_columns.extend(columns.quantities.iter().flatten().map(|column| column.at));
-        columns
-            .header
-            .report_unknown(&mut builder.warnings, |at, name| known_columns.contains(&at) || is_published(name));
+        let is_read = columns.quantities.each_ref().map(|candidates| !candidates.is_empty());
+        builder.report_unknown(&columns.header, is_read, |at, name| known_columns.contains(&at) || is_published(name));
         Ok(columns)
     }
 
@@ -260,7 +245,7 @@ impl Reader {
     /// # Errors
     /// Fails if a column is missing or duplicated.
     pub fn new(header: Header, builder: &mut Builder) -> Result<Reader, Fault> {
-        Ok(Reader { columns: Columns::new(header, builder)?, previous: None })
+        Ok(Reader { columns: Columns::new(header, builder)?, previous: None, year: None })
     }
 
     /// Selects the track that a row belongs to, and returns whether it is new.
@@ -283,7 +268,7 @@ impl Reader {
             // An ID that was seen before continues its track, because a file that is sorted by time interleaves storms.
             (Some(id), _) => builder.resume(row.line, id),
             // Without an ID column, the whole file is one track. An implausible step suggests that it has several
-            // storms, and gives an error or a warning.
+            // storms, and gives an error or a doubt.
             (None, None) => builder.start_labelled(row.line, "").map(|()| true),
             (None, Some(hours)) if hours.abs() > STEP_H_MAX => Err(self.columns.header.missing(&["track", "sid"])),
             (None, Some(hours)) if hours > 0.0 && hours <= 24.0 => Ok(false),
@@ -291,7 +276,7 @@ impl Reader {
                 let what =
                     "assumed to continue the same storm for lack of an ID column; set `tracks_columns.track=NAME`";
                 builder.warnings.count(
-                    FailureCode::MissingColumn,
+                    FailureCode::AmbiguousTrack,
                     ("track point", what),
                     format_args!("on line {}", row.line),
                 );
@@ -344,13 +329,17 @@ impl FormatReader for Reader {
             let season = columns.season.and_then(|at| row.field(at).trim_end_matches(".0").parse::<u32>().ok());
             let year_of_date =
                 if let (Time::At(seconds), Clock::Date) = (time, columns.clock) { year(seconds) } else { None };
-            builder.starts_in(season.and_then(|season| season.try_into().ok()).or(year_of_date));
+            self.year = season.and_then(|season| season.try_into().ok()).or(year_of_date);
         }
 
         let vmax = columns.first(0, row)?;
         let pcen = columns.first(1, row)?;
         let penv = columns.first(2, row)?;
         let rmax = columns.first(3, row)?;
+        // As in CLIMADA, a storm without any intensity does not lengthen the record, because it can have no loss.
+        if vmax.is_some() || pcen.is_some() {
+            builder.starts_in(self.year.take());
+        }
         if builder.wind.needs_vmax() || pcen.is_none() {
             let warning =
                 "assumed to have a 1-minute wind in knots; name the column `vmax_kn` or, say, `vmax_10min_ms`";

@@ -2,7 +2,9 @@
 //!
 //! The hub never parses more than [`HUB_BYTES_MAX`] of a file. If either is larger, a shard calls [`parse`] instead.
 
+use super::DOUBTS;
 use super::builder::{Builder, FormatReader};
+use super::doubts::Flaws;
 use super::exposure::Exposure;
 use super::formats::{Files, Parsed};
 use super::header::Header;
@@ -12,6 +14,8 @@ use super::table::{Row, each_row};
 use super::texts::{END, Texts};
 use super::tracks::{ID_BYTES, Node};
 use super::{hurdat2, ibtracs, mapping, storm, track_csv};
+use crate::waivers::Tolerance;
+use crate::warnings::Warnings;
 use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -30,7 +34,7 @@ pub const WARNINGS_BYTES_MAX: u64 = 32 * 1024;
 const PIECE_BYTES: usize = 1 << 18;
 
 /// Errors that affect only one row of a track file. Official HURDAT2 and IBTrACS files contain a few, so such rows are
-/// skipped with a warning, as the tropycal library does.
+/// skipped, as the tropycal library does. [`Flaws`] decides whether that is a doubt.
 const ROW_FAULTS: [FailureCode; 5] = [
     FailureCode::BadLine,
     FailureCode::BadNumber,
@@ -44,15 +48,18 @@ type Pieces<'a> = &'a mut dyn Iterator<Item = Result<Vec<u8>, Fault>>;
 /// Parses the track file and the exposure file in full, and stores their encoded contents as blobs.
 ///
 /// # Errors
-/// Fails with [`FailureCode::InvalidInput`] and the first problem in a file, or with an error of `blobs`.
+/// Fails with the first problem in a file, or with an error of `blobs`. The problem's code is
+/// [`FailureCode::InvalidInput`] unless it is one of the [`DOUBTS`].
 pub fn parse(files: &Files, blobs: &dyn Blobs) -> Result<Parsed, Fault> {
     // `read` blames every error on a file. A failure of the blob store is therefore recorded on the side, and returned
     // with its own code instead.
     let failure = core::cell::RefCell::new(None);
     let recording_blobs = Watched { blobs, failure: &failure };
     read(files, &recording_blobs, u64::MAX, &|pieces| Ok(recording_blobs.put(pieces)?.0)).map_err(|faults| {
-        let SpecFault { pointer, detail, .. } = &faults[0];
-        failure.take().unwrap_or_else(|| Fault::new(FailureCode::InvalidInput, format!("{pointer}: {detail}")))
+        let SpecFault { pointer, code, detail, fix } = &faults[0];
+        let code = if DOUBTS.contains(&code.name()) { *code } else { FailureCode::InvalidInput };
+        let fix = fix.as_deref().unwrap_or_default();
+        failure.take().unwrap_or_else(|| Fault::new(code, format!("{pointer}: {detail}; {fix}")))
     })
 }
 
@@ -60,7 +67,7 @@ pub fn parse(files: &Files, blobs: &dyn Blobs) -> Result<Parsed, Fault> {
 /// without storing anything.
 ///
 /// # Errors
-/// Returns the first error in each file, at its spec field. With `strict`, warnings are errors too.
+/// Returns the first error in each file, at its spec field, or else the problems that the job does not tolerate.
 pub fn check(files: &Files, blobs: &dyn Blobs) -> Result<Parsed, Vec<SpecFault>> {
     let discard = |pieces: Pieces<'_>| {
         for piece in pieces {
@@ -128,11 +135,12 @@ fn read(
         Ok((screening, warnings)) => (screening, Ok(warnings)),
         Err(fault) => (Screening::new(files, &[]), Err(fault)),
     };
+    let mut flaws = Flaws::default();
     let tracks = rows(files, blobs, bytes_max).and_then(|(mut builder, is_whole)| {
         let is_any_usable = store_tracks(&mut builder, &mut screening, &mut parsed, store)?;
         if !builder.has_rows() || (is_whole && !is_any_usable) {
-            // The first warning, if any, explains best why there is no usable track.
-            if let Some(fault) = builder.warnings.faults().next() {
+            // A malformed row, or else the first warning, explains best why there is no usable track.
+            if let Some(fault) = builder.first_malformed.take().or_else(|| builder.warnings.faults().next()) {
                 return Err(fault);
             }
             if is_whole {
@@ -140,23 +148,26 @@ fn read(
             }
         }
         parsed.years = builder.years;
+        flaws = builder.flaws;
+        flaws.excuse(&mut builder.warnings);
         Ok((builder.warnings, is_whole))
     });
     parsed.work = screening.work;
     parsed.track_nodes_max = screening.track_nodes_max;
     parsed.tracks.wind_max = screening.wind_max;
     // If only the start of the track file was read, its warnings may not hold for the whole file. Warnings about the
-    // exposure always do.
-    let is_whole = tracks.as_ref().is_ok_and(|(_, is_whole)| *is_whole);
+    // rows of the exposure always do, but its screening depends on all of both files.
+    let are_tracks_whole = tracks.as_ref().is_ok_and(|(_, is_whole)| *is_whole);
+    let are_both_whole = are_tracks_whole && blobs.bytes(&files.exposure).is_ok_and(|bytes| bytes <= bytes_max);
+    let [mut track_screening, exposure_screening] = screening.warnings(parsed.exposure.total_value);
+    flaws.excuse(&mut track_screening);
     let outcomes = [
-        ("/spec/tracks", tracks.map(|(warnings, _)| warnings), files.strict && is_whole),
-        ("/spec/exposure", exposure, files.strict),
+        ("/spec/tracks", tracks.map(|(warnings, _)| warnings), are_tracks_whole, track_screening, are_tracks_whole),
+        ("/spec/exposure", exposure, true, exposure_screening, are_both_whole),
     ];
     let mut faults = Faults::default();
     let mut warning_texts = String::new();
-    for ((pointer, outcome, is_strict), screening_warnings) in
-        outcomes.into_iter().zip(screening.warnings(parsed.exposure.total_value))
-    {
+    for (pointer, outcome, are_warnings_final, screening_warnings, is_screening_final) in outcomes {
         match outcome {
             Err(fault) if (pointer, fault.code) == ("/spec/tracks", FailureCode::MissingColumn) => {
                 let fix = "if the column has another name in the file, map it, as in `tracks_columns.lat=NAME`";
@@ -175,10 +186,17 @@ fn read(
             }
             Err(fault) => faults.add(pointer, fault.code, fault.detail, "fix the file and upload it again"),
             Ok(warnings) => {
-                // Other perils and the screening's warnings are caveats about the model, not defects in a file, so
-                // `strict` does not reject them.
-                for fault in warnings.faults().filter(|fault| is_strict && fault.code != FailureCode::OtherPeril) {
-                    faults.add(pointer, fault.code, fault.detail, "fix the file, or set `strict=false`");
+                if are_warnings_final {
+                    refuse(&warnings, files.tolerance(), pointer, &mut faults);
+                }
+                // Apart from its doubts, the screening gives caveats and not defects, so `strict` does not apply.
+                if is_screening_final {
+                    refuse(
+                        &screening_warnings,
+                        Tolerance { is_strict: false, ..files.tolerance() },
+                        pointer,
+                        &mut faults,
+                    );
                 }
                 for text in [warnings.texts(), screening_warnings.texts()].concat() {
                     warning_texts.push_str(&text);
@@ -190,6 +208,17 @@ fn read(
     faults.finish(Some(()))?;
     parsed.warnings = store_texts(&warning_texts, store).map_err(|fault| vec![FileFault::from(fault).at("/spec")])?;
     Ok(parsed)
+}
+
+/// Adds an error for each warning about the file at `pointer` that the job does not tolerate.
+fn refuse(warnings: &Warnings, tolerance: Tolerance<'_>, pointer: &str, faults: &mut Faults) {
+    // A location that is insured against other perils is no defect, even under `strict`.
+    for Fault { code, detail, .. } in warnings.faults().filter(|fault| fault.code != FailureCode::OtherPeril) {
+        let problem = SpecFault { pointer: pointer.into(), code, detail, fix: Some("fix the file".into()) };
+        if let Some(fault) = tolerance.refusal(problem) {
+            faults.push(fault);
+        }
+    }
 }
 
 /// Stores `joined`, in which each text is followed by [`END`], as a blob. Returns `None` if there are no texts.
@@ -245,16 +274,20 @@ fn store_tracks(
 
 /// Reads the rows in the first `bytes_max` bytes of the track file. The boolean says whether that was the whole file.
 fn rows(files: &Files, blobs: &dyn Blobs, bytes_max: u64) -> Result<(Builder, bool), Fault> {
-    let mut builder = Builder::new(files.wind, blobs.bytes(&files.tracks)?.min(bytes_max));
+    let mut builder = Builder::new(files, blobs.bytes(&files.tracks)?.min(bytes_max));
     let mut reader = None;
     let is_whole = each_row(blobs, &files.tracks, bytes_max, &mut |row| {
         let Some((reader, skips_malformed_rows)) = &mut reader else {
             reader = Some(reader_for(files, row, &mut builder)?);
             return Ok(());
         };
-        match reader.row(row, &mut builder) {
+        let outcome = reader.row(row, &mut builder);
+        builder.flaws.add_row(outcome.as_ref().err().map(|fault| fault.code));
+        match outcome {
             Err(fault) if *skips_malformed_rows && ROW_FAULTS.contains(&fault.code) => {
-                builder.warnings.count(fault.code, ("malformed row", "skipped"), format_args!("on {}", fault.detail));
+                let what = ("malformed row", "skipped");
+                builder.warnings.count(FailureCode::MalformedRows, what, format_args!("on {}", fault.detail));
+                builder.first_malformed.get_or_insert(fault);
                 Ok(())
             }
             read => read,
@@ -267,7 +300,7 @@ fn rows(files: &Files, blobs: &dyn Blobs, bytes_max: u64) -> Result<(Builder, bo
 }
 
 /// Reads the first row of a track file to choose a parser for the remaining rows. The boolean says whether malformed
-/// rows are to be skipped with a warning instead of failing the job.
+/// rows are to be skipped and counted instead of ending the parsing.
 fn reader_for(files: &Files, first: &Row<'_>, builder: &mut Builder) -> Result<(Box<dyn FormatReader>, bool), Fault> {
     let header = mapping::apply(&files.tracks_columns, Header::new(first))?;
     let format = match files.tracks_format {
@@ -275,6 +308,8 @@ fn reader_for(files: &Files, first: &Row<'_>, builder: &mut Builder) -> Result<(
         Format::Auto => detected(first, &header),
         format => format,
     };
+    builder.flaws.is_published =
+        matches!(format, Format::Hurdat2 | Format::Storm) || (header.has("sid") && header.has("iso_time"));
     let mut reader: Box<dyn FormatReader> = match format {
         Format::Csv => return Ok((Box::new(track_csv::Reader::new(header, builder)?), false)),
         Format::Auto | Format::Ibtracs => return Ok((Box::new(ibtracs::Reader::new(header, builder)?), true)),

@@ -9,6 +9,7 @@ mod classes;
 mod curves;
 mod decode;
 mod document;
+mod doubts;
 pub mod elt;
 mod ensemble;
 pub mod exposure;
@@ -20,6 +21,7 @@ pub mod groups;
 mod header;
 mod hurdat2;
 mod ibtracs;
+mod ignored;
 pub mod inputs;
 mod mapping;
 mod memory;
@@ -40,6 +42,8 @@ mod units;
 pub mod verify;
 pub mod vulnerability;
 pub mod wind;
+
+pub use doubts::DOUBTS;
 
 use crate::shard_results::{ENTRY_BYTES, ShardResults};
 use alloc::boxed::Box;
@@ -84,7 +88,7 @@ impl Adapter for CatModel {
     }
 
     fn version(&self) -> u16 {
-        5
+        6
     }
 
     fn model(&self) -> ExecutionModel<'_> {
@@ -168,7 +172,7 @@ impl Adapter for CatModel {
     }
 
     fn is_permanent(&self, code: FailureCode) -> bool {
-        code == FailureCode::InvalidInput
+        code == FailureCode::InvalidInput || DOUBTS.contains(&code.name())
     }
 
     fn advice(&self, _code: FailureCode) -> &'static str {

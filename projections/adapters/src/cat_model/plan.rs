@@ -79,6 +79,16 @@ fn reserve_document(spec: &Spec, parsed: &Parsed, blobs: &dyn Blobs) -> Result<(
     memory::reserve_document(spec, tracks_min(spec, parsed) * spec.cells_per_track(), parsed, blobs)
 }
 
+/// Returns the error for tracks whose annual rates are neither given nor implied by their dates.
+fn unknown_record_length() -> SpecFault {
+    SpecFault {
+        pointer: "/spec/years".into(),
+        code: FailureCode::UnknownRecordLength,
+        detail: "the tracks have no dates, so their annual rates are unknown".into(),
+        fix: Some("set `years` to the length of the record that they come from, or give `rates`".into()),
+    }
+}
+
 /// Checks the limits that depend on the tracks. If `parsed` describes just the start of the file, only
 /// violations that the remaining tracks cannot fix are reported.
 fn check_limits(spec: &Spec, parsed: &Parsed, extent: Extent) -> Result<(), Vec<SpecFault>> {
@@ -86,6 +96,10 @@ fn check_limits(spec: &Spec, parsed: &Parsed, extent: Extent) -> Result<(), Vec<
     let are_rates_known = is_whole || spec.years.is_some() || spec.rates.is_some();
     let track_count = if is_whole { parsed.tracks.count as usize } else { tracks_min(spec, parsed) as usize };
     let mut faults = Faults::default();
+    let lacks_record_length = is_whole && spec.years.is_none() && spec.rates.is_none() && parsed.years.is_none();
+    if lacks_record_length && let Some(fault) = spec.tolerance().refusal(unknown_record_length()) {
+        faults.push(fault);
+    }
     let spec = spec.with_span(parsed.span());
     let at_least = if is_whole { "" } else { "at least " };
     if track_count as u64 * spec.cells_per_track() > CELLS_MAX {

@@ -36,6 +36,16 @@ struct Cell {
     first_line: u32,
 }
 
+impl Cell {
+    fn join(self, other: Cell) -> Cell {
+        Cell {
+            points: self.points + other.points,
+            value: self.value + other.value,
+            first_line: self.first_line.min(other.first_line),
+        }
+    }
+}
+
 /// Estimates the work for a set of tracks, and collects warnings about implausible tracks and exposure.
 #[derive(Debug)]
 pub struct Screening<'a> {
@@ -57,6 +67,15 @@ pub struct Screening<'a> {
 /// Returns the index of the 1° cell that contains a position. Rows run from south to north.
 fn cell(lat: f64, lon: f64) -> usize {
     ((lat + 90.0) as usize).min(179) * 360 + ((wrapped(lon) + 180.0) as usize).min(359)
+}
+
+/// Returns the cells that a position in the cell `at` would be in if a coordinate had the other sign, or if the two were
+/// swapped.
+fn mistaken(at: usize) -> impl Iterator<Item = usize> {
+    let lat = (at / 360) as f64 - 89.5;
+    let lon = (at % 360) as f64 - 179.5;
+    let positions = [(-lat, lon), (lat, -lon), (lon, lat)];
+    positions.into_iter().filter(|(lat, _)| lat.abs() < 90.0).map(|(lat, lon)| cell(lat, lon))
 }
 
 /// Returns the cells of the 1° grid (180 rows of 360 columns) that are within `degrees` of arc from `cell`, rounded to
@@ -114,6 +133,11 @@ impl<'a> Screening<'a> {
         self.work.nodes = self.work.nodes.saturating_add(nodes);
         self.track_nodes_max = self.track_nodes_max.max(nodes);
         self.wind_max = self.wind_max.max(wind::bound(self.files.wind, &track.nodes));
+        if let [only] = track.nodes.as_slice()
+            && track.is_usable
+        {
+            self.is_visited[cell(only.lat, only.lon)] = true;
+        }
         for pair in track.nodes.windows(2) {
             self.add_segment(track.line, &pair[0], &pair[1]);
         }
@@ -181,21 +205,28 @@ impl<'a> Screening<'a> {
         // Find the exposure that no storm comes near. Tracks were marked only on the 1° grid, so the wind field's reach
         // gets a margin of 1.2° to avoid a false warning.
         let reach = REACH_KM / DEGREE_KM + 1.2;
-        let missed = self.exposure.iter().filter(|(at, _)| !around(**at, reach).any(|near| self.is_visited[near]));
-        let missed = missed.map(|(_, cell)| *cell).reduce(|a, b| Cell {
-            points: a.points + b.points,
-            value: a.value + b.value,
-            first_line: a.first_line.min(b.first_line),
-        });
+        let is_reached = |at: usize| around(at, reach).any(|near| self.is_visited[near]);
+        let insured = self.exposure.iter().filter(|(_, cell)| cell.value > 0.0);
+        let is_any_reached = insured.clone().any(|(at, _)| is_reached(*at));
+        // A location may well lie far inland, where no loss is the right answer. It is a doubt only if the storms miss
+        // the whole portfolio, or would hit the location but for a typical mistake in its coordinates.
+        let mut misplaced: Option<Cell> = None;
+        let mut remote: Option<Cell> = None;
+        for (at, cell) in insured.filter(|(at, _)| !is_reached(**at)) {
+            let is_misplaced = !is_any_reached || mistaken(*at).any(is_reached);
+            let sum = if is_misplaced { &mut misplaced } else { &mut remote };
+            *sum = Some(sum.map_or(*cell, |sum| sum.join(*cell)));
+        }
         let mut exposure_warnings = Warnings::default();
-        if let Some(Cell { points, value, first_line }) = missed.filter(|missed| missed.value > 0.0) {
+        for (missed, code) in [(misplaced, FailureCode::MisplacedExposure), (remote, FailureCode::OutOfReach)] {
+            let Some(Cell { points, value, first_line }) = missed else { continue };
             let text = format!(
                 "no track in the file comes within {REACH_KM} km of {} with {} of the value (the first on line \
                  {first_line}); check the basin, and the order and signs of `lat` and `lon`",
                 counted(points.into(), "location"),
                 percent(value / total_value)
             );
-            exposure_warnings.add(FailureCode::OutOfReach, text);
+            exposure_warnings.add(code, text);
         }
         [self.warnings, exposure_warnings]
     }

@@ -1,10 +1,12 @@
 //! The spec of a catastrophe model.
 
+use super::DOUBTS;
 use super::fields::describe;
 use super::formats::Perturb;
 use super::mapping::{self, Mapping};
 use super::rates::Rates;
 use super::vulnerability::Vulnerability;
+use crate::waivers::Tolerance;
 use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
@@ -99,6 +101,9 @@ pub struct Spec {
     pub stream: u64,
     /// Treat warnings as errors.
     pub strict: bool,
+    /// The [`DOUBTS`] to accept as warnings, sorted by name.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub waive: Vec<FailureCode>,
     /// The exposure column whose values are the keys of `vulnerabilities`.
     pub vulnerability_by: Option<String>,
     #[serde(default)]
@@ -121,6 +126,11 @@ enum VulnerabilityJson {
 }
 
 impl Spec {
+    /// Returns which problems with the input files the job tolerates.
+    pub fn tolerance(&self) -> Tolerance<'_> {
+        Tolerance { doubts: DOUBTS, is_strict: self.strict, waived: &self.waive }
+    }
+
     /// Number of events per track: the perturbed members, plus the original if it is included.
     pub fn cells_per_track(&self) -> u64 {
         u64::from(self.members) + u64::from(self.include_original)
@@ -160,6 +170,8 @@ impl Spec {
     pub fn read(value: &Value, faults: &mut Faults) -> Option<Spec> {
         // Normalize -0 so that equal specs have equal canonical bytes.
         let mut spec: Spec = describe().read(&without_minus_zero(value), faults)?;
+        spec.waive.sort_unstable_by_key(|code| code.name());
+        spec.waive.dedup();
         if spec.cells_per_track() == 0 {
             let detail = "the event set is empty because `members` is 0 and `include_original` is false";
             let fix = "set `members=1` or more, or `include_original=true`";

@@ -122,7 +122,7 @@ impl Reader {
     fn report_unknown(&mut self, row: &Row<'_>, used_count: usize, builder: &mut Builder) {
         let published_count = used_count + UNUSED_NAMES.len();
         if let Some(header) = self.header.take() {
-            header.report_unknown(&mut builder.warnings, |column, name| {
+            builder.report_unknown(&header, [true; 4], |column, name| {
                 let is_numbered = column < published_count && name.parse::<usize>().is_ok();
                 column < used_count || is_numbered || UNUSED_NAMES.iter().any(|word| name.contains(word))
             });

@@ -50,7 +50,8 @@ impl Columns {
         }
         let year = header.find(&["year", "season"])?;
         let used: Vec<usize> = needed.into_iter().chain(others.iter().flatten().map(|c| c.at)).chain(year).collect();
-        header.report_unknown(&mut builder.warnings, |at, name| used.contains(&at) || matches!(name, "name" | "basin"));
+        let is_read = others.map(|column| column.is_some());
+        builder.report_unknown(&header, is_read, |at, name| used.contains(&at) || matches!(name, "name" | "basin"));
         Ok(Columns { header, needed, others, year })
     }
 }

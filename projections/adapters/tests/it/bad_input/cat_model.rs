@@ -112,13 +112,14 @@ fn frequencies(cases: &mut Cases, good: &Value) {
         "rates that do not match the tracks",
         [("/rates", json!([1, 1]), "", "length_mismatch"), ("/rates", json!([-1]), "/0", "out_of_range")],
     );
+    of.spec("no dates, years or rates", rated.clone(), "/years", "unknown_record_length");
     let often = with(&with(&rated, "/rates", json!([900])), "/years_simulated", json!(10));
     of.spec("total rate above the simulation limit", often, "/rates", "out_of_range");
-    let five = (0..5).fold(String::new(), |rows, i| format!("{rows}{i},0,0,20,-70,60,980,1010,\n"));
+    let five = (0..5).fold(String::new(), |rows, i| format!("{rows}{i},0,0,25,-80,60,980,1010,\n"));
     let many = with(&with(good, "/tracks", storms(cases, &five)), "/members", json!(1_000_000));
     let nothing = with(&with(good, "/members", json!(0)), "/include_original", json!(false));
-    let long = storms(cases, "a,0,0,20,-70,60,980,1010,\na,1,9000,21,-71,60,980,1010,\n");
-    let long = with(&with(good, "/tracks", long), "/dt_h", json!(0.01));
+    let long = storms(cases, "a,0,0,25,-80,60,980,1010,\na,1,60,26,-81,60,980,1010,\n");
+    let long = with(&with(good, "/tracks", long), "/dt_h", json!(0.001));
     let mut of = cases.of(KIND, good);
     of.spec("too many events", many, "/members", "out_of_range");
     of.spec("no events", nothing, "/members", "out_of_range");
@@ -159,7 +160,7 @@ fn tracks_alone(cases: &mut Cases, good: &Value) {
         cases.of(KIND, good).fields(what, [("/tracks", tracks, "", code)]);
     }
     let columns = cases.keep(b"track,node\n");
-    let still = storms(cases, "a,0,0,20,-70,,980,1010,\na,1,6,20,-71,,980,1010,\n");
+    let still = storms(cases, "a,0,0,25,-80,,980,1010,\na,1,6,25,-81,,980,1010,\n");
     let mut of = cases.of(KIND, good);
     of.fields("wrong columns", [("/tracks", columns, "", "missing_column")]);
     of.accepted("vmax missing but pressure present", "/tracks", still.clone());
@@ -167,6 +168,7 @@ fn tracks_alone(cases: &mut Cases, good: &Value) {
         let spec = with(&with(good, "/tracks", still.clone()), "/wind", json!(wind));
         of.spec("vmax missing", with(&spec, "/strict", json!(true)), "/tracks", "missing_wind");
     }
+    let worldwide = with(good, "/exposure", cases.keep(b"lat,lon,value\n25.7,-80.2,1\n15,179,1\n-15,170,1\n"));
     for (what, rows) in [
         ("one-node track (no wind)", "a,0,0,15.2,179,90,950,1010,\n"),
         (
@@ -182,7 +184,7 @@ fn tracks_alone(cases: &mut Cases, good: &Value) {
         ("trailing fields omitted", "a,0,0,25,-79,90,950\na,1,6,25,-80,90,950\n"),
     ] {
         let tracks = storms(cases, rows);
-        cases.of(KIND, good).accepted(what, "/tracks", tracks);
+        cases.of(KIND, &worldwide).accepted(what, "/tracks", tracks);
     }
 }
 
@@ -238,13 +240,16 @@ fn exposures(cases: &mut Cases, good: &Value) {
         ("invalid terms", "lat,lon,value,deductible\n1,2,5,2%\n", "bad_number"),
         ("invalid terms", "Latitude,Longitude,BuildingTIV,LocDed6All,LocDedType6All\n1,2,5,2,2\n", "out_of_range"),
         ("invalid terms", "Latitude,Longitude,BuildingTIV,LocDed6All,LocDedType6All\n1,2,5,0.1,3\n", "out_of_range"),
+        ("two currencies", "lat,lon,value,currency\n25,-80,5,USD\n25,-80,5,JPY\n", "mixed_currencies"),
+        ("unsupported terms", "lat,lon,value,LocDed6All,LocDedCode6All\n25,-80,5,1,1\n", "ignored_terms"),
+        ("no exposure within reach", "lat,lon,value\n0,0,12\n", "misplaced_exposure"),
     ] {
         let exposure = cases.keep(text.as_bytes());
         cases.of(KIND, good).fields(what, [("/exposure", exposure, "", code)]);
     }
     for (what, text) in [
-        ("exposure at the pole", "lat,lon,value\n90,0,5\n-90,180,7\n"),
-        ("no exposure within reach", "lat,lon,value\n0,0,12\n"),
+        ("exposure at the pole", "lat,lon,value\n90,0,5\n-90,180,7\n25,-80,1\n"),
+        ("some exposure out of reach", "lat,lon,value\n0,0,12\n25,-80,1\n"),
     ] {
         let exposure = cases.keep(text.as_bytes());
         cases.of(KIND, good).accepted(what, "/exposure", exposure);

@@ -19,7 +19,7 @@ fn table([header, row]: [&str; 2]) -> String {
 }
 
 fn job(tracks: &str, columns: Value) -> Job {
-    Job::new(tracks, EXPOSURE, json!({"wind": "H80", "tracks_columns": columns}))
+    Job::new(tracks, EXPOSURE, json!({"wind": "H80", "years": 1, "tracks_columns": columns}))
 }
 
 fn ids(job: &Job, document: &Value) -> Vec<String> {
@@ -61,8 +61,9 @@ fn every_layout_gives_the_same_loss_and_its_own_storm_id() {
 
 #[test]
 fn ids_follow_their_tracks_across_shards_and_pieces() {
-    let rows: String = (0..4200).map(|id| format!("s{id},0,0,0,0,950\n")).collect();
-    let job = Job::new(&format!("track,node,dt_h,lat,lon,pcen_mb\n{rows}"), EXPOSURE, json!({"members": 1}));
+    let rows: String = (0..4200).map(|id| format!("s{id},0,0,25,-80,950\n")).collect();
+    let job =
+        Job::new(&format!("track,node,dt_h,lat,lon,pcen_mb\n{rows}"), EXPOSURE, json!({"members": 1, "years": 1}));
     let document = job.bench(&[None]).job(Some(8301), false).expect("the job succeeds");
     let found = ids(&job, &serde_json::from_slice(&document).expect("JSON"));
     assert_eq!(found, (0..8400).map(|cell| format!("s{}", cell / 2)).collect::<Vec<_>>());
@@ -90,16 +91,23 @@ fn errors_name_the_cause() {
 }
 
 #[test]
-fn guesses_and_long_ids_cause_warnings() {
+fn guesses_need_a_waiver() {
     let unnamed = table(["cyclone,time,lat,lon,pcen", "a,{date},25.5,{lon},940"]);
-    for (tracks, text) in [
-        (unnamed.clone() + &unnamed.replace("a,2001-09", "b,2001-10"), "for lack of an ID column"),
-        (table(["sid,time_step,lat,lon,pcen", "a,{step},25.5,{lon},940"]), "`time_step` was read as hours"),
-        (table([NATIVE[0], &NATIVE[1].replace('a', &"台".repeat(22))]), "1 storm ID left out"),
+    let joined = unnamed.clone() + &unnamed.replace("a,2001-09", "b,2001-10");
+    let steps = table(["sid,time_step,lat,lon,pcen", "a,{step},25.5,{lon},940"]);
+    for (tracks, doubt, text) in [
+        (joined, "ambiguous_track", "for lack of an ID column"),
+        (steps, "unknown_unit", "`time_step` was read as hours"),
     ] {
-        let document = job(&tracks, json!({})).run();
+        let document = job(&tracks, json!({})).run_waiving(doubt);
         assert!(warning(&document, text).is_some(), "{text}: {document}");
     }
+}
+
+#[test]
+fn long_id_causes_a_warning() {
+    let document = job(&table([NATIVE[0], &NATIVE[1].replace('a', &"台".repeat(22))]), json!({})).run();
+    assert!(warning(&document, "1 storm ID left out").is_some(), "{document}");
 }
 
 #[test]
@@ -110,7 +118,7 @@ fn only_columns_that_the_published_formats_lack_are_reported() {
         (NATIVE, ",poci", ",1002", "`poci`"),
         (ibtracs, ",poci", ",1002", "`poci`"),
         (IRIS, " poci", " 1002", "`poci`"),
-        ([storm, STORM], ",rate", ",0.1", "`rate`"),
+        ([storm, STORM], ",poci", ",1002", "`poci`"),
         (["", STORM], "", ",0.1", "all after the first 14"),
     ] {
         let published = job(&table(layout), json!({})).run();
@@ -129,7 +137,7 @@ fn storm_id_is_whole_or_absent() {
         [("x".repeat(64), "x".repeat(64)), ("x".repeat(65), String::new()), ("a\nb".into(), String::new())]
     {
         let tracks = format!("track,node,dt_h,lat,lon,pcen_mb\n\"{id}\",0,0,25,-80,950\n");
-        let job = Job::new(&tracks, "lat,lon,value\n25,-80,1\n", json!({}));
+        let job = Job::new(&tracks, "lat,lon,value\n25,-80,1\n", json!({"years": 1}));
         let elt = job.elt(&job.run());
         assert!(elt.ends_with(&format!(",{shown}\n")), "{elt}");
     }

@@ -105,7 +105,7 @@ fn group_has_the_loss_and_the_error_of_a_job_with_its_locations_alone() {
 
 #[test]
 fn labels_are_those_of_the_file() {
-    let rows = ["007", "7", "NA", "", "\"é, \"\"b\"\" c\"", "7"].map(|label| format!("45,0,1,{label}\n")).concat();
+    let rows = ["007", "7", "NA", "", "\"é, \"\"b\"\" c\"", "7"].map(|label| format!("45,0,0,{label}\n")).concat();
     let job = grouped_by(&["my zone"], &format!("lat,lon,value,My Zone\n{rows}"));
     let document = job.run();
     let expected = "My Zone,aal,aal_stderr,ground_up_aal,ground_up_aal_stderr\n007\n7\nNA\n\n\"é, \"\"b\"\" c\"\n";
@@ -128,9 +128,9 @@ fn labels_and_storm_ids_are_guarded_only_if_a_spreadsheet_would_execute_them() {
 #[test]
 fn location_without_a_class_gets_the_default_curve_and_a_warning() {
     let exposure = "lat,lon,value,class\n25.7,-80.2,1e6,\n";
-    let spec = json!({"vulnerability_by": "class", "vulnerabilities": {"wood": {"v_half": 40}}});
+    let spec = json!({"years": 1, "vulnerability_by": "class", "vulnerabilities": {"wood": {"v_half": 40}}});
     let document = Job::new(TRACKS, exposure, spec).run();
-    assert_eq!(aal(&document), aal(&Job::new(TRACKS, exposure, json!({})).run()));
+    assert_eq!(aal(&document), aal(&Job::new(TRACKS, exposure, json!({"years": 1})).run()));
     assert!(aal(&document) > 0.0 && warning(&document, "`vulnerability_by`").is_some(), "{document}");
 }
 

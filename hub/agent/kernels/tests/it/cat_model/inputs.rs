@@ -76,7 +76,9 @@ fn single_node_track_has_no_wind() {
 #[test]
 fn points_out_of_reach_have_no_loss() {
     for exposure in ["lat,lon,value\n90,0,5\n-90,180,7\n", "lat,lon,value\n0,0,12\n"] {
-        let (job, document) = run(&tracks(same, same), exposure, |spec| spec["years_simulated"] = json!(50));
+        let mut job = Job::new(&tracks(same, same), exposure, base_spec());
+        job.spec["years_simulated"] = json!(50);
+        let document = job.run_waiving("misplaced_exposure");
         assert_eq!(document["total_value"]["value"], 12.0);
         assert_eq!(job.rows(&document).len(), 4);
         for list in ["oep", "frequency", "aep", "tvar"] {

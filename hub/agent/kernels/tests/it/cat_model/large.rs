@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use std::ops::Range;
 
 /// Appends comments to a table until it is longer than the hub parses.
-fn padded(table: &str) -> String {
+pub fn padded(table: &str) -> String {
     let comment = format!("#{}\n", "x".repeat(8190));
     table.to_string() + &comment.repeat(HUB_BYTES_MAX as usize / comment.len())
 }
@@ -47,19 +47,19 @@ fn hub_validates_the_start_of_a_large_file_and_a_shard_the_rest() {
 fn limits_are_checked_at_submission_if_they_can_be_and_otherwise_before_any_event() {
     let adapter = Registry.newest("cat_model").expect("a built-in kind");
     let storms = |ids: Range<u32>| -> String {
-        ids.map(|id| format!("{id},0,0,25,-80,950,{id}\n{id},1,200,26,-81,950,{id}\n")).collect()
+        ids.map(|id| format!("{id},0,0,25,-80,950,{id}\n{id},1,60,26,-81,950,{id}\n")).collect()
     };
     // At submission, the hub parses only the start of a large file. This file has one storm in each of six years, and
     // the padding puts the sixth storm beyond that part.
     let tracks = padded(&format!("track,node,dt_h,lat,lon,pcen_mb,year\n{}", storms(2000..2005))) + &storms(2005..2006);
-    let job = |spec: Value| Job::new(&tracks, "lat,lon,value\n25,-80,1\n25,-80,\n", spec);
+    let job = |spec: Value| Job::new(&tracks, "lat,lon,value\n25,-80,1\n25,,0\n", spec);
     for (spec, pointer) in [
         (json!({"members": 1_000_000}), Some("/spec/members")),
         (json!({"members": 700_000, "rates": vec![1; 6]}), Some("/spec/members")),
         (json!({"rates": vec![1; 4]}), Some("/spec/rates")),
         (json!({"rates": vec![110; 6], "years_simulated": 1}), Some("/spec/rates")),
         (json!({"years": 0.001, "years_simulated": 1}), Some("/spec/years")),
-        (json!({"dt_h": 0.01}), Some("/spec/dt_h")),
+        (json!({"dt_h": 0.001}), Some("/spec/dt_h")),
         (json!({"strict": true}), Some("/spec/exposure")),
         (json!({"rates": vec![1; 6], "years_simulated": 1}), None),
     ] {

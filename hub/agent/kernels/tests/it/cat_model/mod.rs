@@ -3,6 +3,7 @@
 mod catalogues;
 mod checks;
 mod coverage;
+mod doubts;
 mod faults;
 mod golden;
 mod groups;
@@ -15,7 +16,7 @@ mod terms;
 use forge_adapters::Registry;
 use forge_adapters::cat_model::elt;
 use forge_conformance::{MemoryBlobs, TestJob};
-use forge_contract::adapter::Adapters;
+use forge_contract::adapter::{Adapters, SpecFault};
 use forge_event::Digest;
 use forge_kernels::cat_model as kernel;
 use serde_json::{Value, json};
@@ -57,6 +58,26 @@ impl Job {
     fn run(&self) -> Value {
         let document = self.bench(&[None]).job(None, false).expect("the job succeeds");
         serde_json::from_slice(&document).expect("a document is JSON")
+    }
+
+    /// Returns the errors with which the hub rejects the job's files at submission.
+    fn refusals(&self) -> Vec<SpecFault> {
+        let adapter = Registry.newest("cat_model").expect("a built-in kind");
+        let checked = adapter.check_spec(&self.spec, None).expect("valid spec");
+        adapter.check_inputs(&checked.spec, &self.blobs).err().unwrap_or_default()
+    }
+
+    /// Asserts that the job is refused for this doubt alone, and then runs it with the waiver.
+    #[track_caller]
+    fn run_waiving(&mut self, doubt: &str) -> Value {
+        let refusals = self.refusals();
+        let waiver = format!("`waive={doubt}`");
+        let is_expected = |fault: &SpecFault| {
+            fault.code.name() == doubt && fault.fix.as_ref().is_some_and(|fix| fix.contains(&waiver))
+        };
+        assert!(!refusals.is_empty() && refusals.iter().all(is_expected), "{doubt}: {refusals:?}");
+        self.spec["waive"] = json!([doubt]);
+        self.run()
     }
 
     /// Returns the ELT that a result document refers to.

@@ -53,7 +53,9 @@ fn eyewall_of_a_fast_storm_does_not_jump_over_a_location() {
     // maximum wind, and the translation, capped at 30 knots, adds to it on the right of the track.
     let track =
         "track,node,dt_h,lat,lon,vmax_ms,pcen_mb,rmax_km\na,0,0,0,0,60,940,11.112\na,1,6,0,-4.32,60,940,11.112\n";
-    let job = |dt_h: Value| Job::new(track, "lat,lon,value\n0.1,-1.85,1\n", json!({"wind": "ER11", "dt_h": dt_h}));
+    let job = |dt_h: Value| {
+        Job::new(track, "lat,lon,value\n0.1,-1.85,1\n", json!({"wind": "ER11", "years": 1, "dt_h": dt_h}))
+    };
     let [automatic, hourly] = [Value::Null, json!(1)].map(job).map(|job| {
         let document = job.run();
         (job.rows(&document)[0].max_wind, warning(&document, "omit `dt_h`").is_some())
@@ -95,25 +97,35 @@ fn units_and_averaging_periods_are_obeyed() {
 }
 
 #[test]
-fn doubtful_tracks_cause_warnings() {
-    for (track, text) in [
-        (cyclone("wind,pressure", "125,930"), "assumed to have a 1-minute wind in knots"),
-        (cyclone("vmax_kn,pressure,rmw", "125,930,37"), "assumed to have a radius in nautical miles"),
-        (cyclone("vmax_kn,pressure", "60,930"), "0.56 times those typical"),
-        (cyclone("vmax_kn,pressure,rate", "125,930,0.01"), "ignored track column `rate`"),
-        (cyclone("vmax_kn,pressure", "125,930").replace(",124,", ",-124,"), "1 track segment faster than 200 km/h"),
-        (cyclone("vmax_kn,track_type", "125,main") + "Y,2020-01-01,-15,126,99,spur\n", "1 row of spur tracks"),
-        (TRACKS.replacen("rmax_nm", "rmax", 1), "ignored track columns: `rmax`"),
+fn doubtful_tracks_need_a_waiver() {
+    let native = "track,node,dt_h,lat,lon,pcen_mb,rmax\na,0,0,-15,127,930,20\na,1,6,-15,126,930,20\n";
+    let jump = cyclone("vmax_kn,pressure", "125,930").replace(",124,", ",-124,");
+    for (track, doubt, text) in [
+        (cyclone("wind,pressure", "125,930"), "unknown_unit", "assumed to have a 1-minute wind in knots"),
+        (cyclone("vmax_kn,pressure,rmw", "125,930,37"), "unknown_unit", "assumed to have a radius in nautical miles"),
+        (cyclone("vmax_kn,pressure", "60,930"), "unknown_unit", "0.56 times those typical"),
+        (cyclone("vmax_kn,pressure,rate", "125,930,0.01"), "ignored_quantity", "ignored track columns: `rate`"),
+        (cyclone("peak_wind,pressure", "125,930"), "ignored_quantity", "ignored track columns: `peak_wind`"),
+        (native.into(), "ignored_quantity", "ignored track columns: `rmax`"),
+        (jump, "too_fast", "1 track segment faster than 200 km/h"),
     ] {
-        let document = run(&track, json!({"wind": "H80"}));
+        let document = Job::new(&track, KIMBERLEY, json!({"wind": "H80", "years": 1})).run_waiving(doubt);
         assert!(warning(&document, text).is_some(), "{text}: {document}");
     }
 }
 
 #[test]
+fn what_cannot_change_a_loss_is_skipped_with_a_warning() {
+    let spur = cyclone("vmax_kn,track_type", "125,main") + "Y,2020-01-01,-15,126,99,spur\n";
+    assert!(warning(&run(&spur, json!({})), "1 row of spur tracks").is_some());
+    let rated = run(&cyclone("vmax_kn,rate", "125,0.01"), json!({"rates": [0.01]}));
+    assert!(warning(&rated, "ignored track columns: `rate`").is_some(), "{rated}");
+}
+
+#[test]
 fn exposure_that_no_storm_approaches_is_reported() {
     let exposure = format!("{KIMBERLEY}15.3,126.3,4000000\n");
-    let document = Job::new(&cyclone("usa_pres", "930"), &exposure, json!({})).run();
+    let document = Job::new(&cyclone("usa_pres", "930"), &exposure, json!({})).run_waiving("misplaced_exposure");
     assert!(warning(&document, "of 1 location with 50").is_some_and(|text| text.contains("line 4")), "{document}");
 }
 
@@ -126,7 +138,7 @@ fn storm_catalogue_has_its_own_units_and_years() {
     };
     let native = (0..4).map(|node| format!("a,{node},3,-15.5,{},50,930,1005,20\n", 128 - node)).collect::<String>();
     let native = format!("track,node,dt_h,lat,lon,vmax_ms,pcen_mb,penv_mb,rmax_nm\n{native}");
-    let loss = aal(&run(&native, json!({"wind": "H80"})));
+    let loss = aal(&run(&native, json!({"wind": "H80", "years": 1})));
     let file = storm(0, 3) + &storm(999, 3);
     let header = "Year,Month,TC_number,Time_step,Basin_ID,Latitude,Longitude,Min_pres,MaxWindSpd,RMW,Cat,Land,Dist\n";
     let of_years = |years: &[u32]| years.iter().map(|year| storm(*year, 3)).collect::<String>();
@@ -164,13 +176,12 @@ fn length_of_the_record_is_inferred_and_cross_checked() {
     assert!(warning(&inferred, "the tracks span 30 years").is_some() && warning(&given, "span").is_none());
     assert!(warning(&given, "too short for return periods of 31 years").is_some(), "{given}");
     assert!(warning(&run(&two, json!({"years": 3})), "`years` is 3, but").is_some());
-    assert!(warning(&run(TRACKS, json!({})), "have no dates").is_some());
 }
 
 #[test]
 fn perturbed_storms_are_said_not_to_weaken_over_land() {
     let tracks = "track,node,dt_h,lat,lon,pcen_mb\na,0,0,25,-79,930\na,1,6,25.5,-80.5,930\n";
-    for (members, lat, is_warned) in [(9, 25.5, true), (0, 25.5, false), (9, 45.0, false)] {
+    for (members, lat, is_warned) in [(9, 25.5, true), (0, 25.5, false), (9, 29.5, false)] {
         // It is a caveat of the model, so `strict` accepts it.
         let spec = json!({"members": members, "years": 10, "strict": true});
         let document = Job::new(tracks, &format!("lat,lon,value\n{lat},-80.5,1\n"), spec).run();

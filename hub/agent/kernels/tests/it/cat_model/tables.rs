@@ -1,9 +1,7 @@
 //! CSV dialects written by other tools produce the same result, and gaps are filled with a warning.
 
 use super::{EXPOSURE, Job, TRACKS, base_spec, float, near};
-use forge_adapters::Registry;
 use forge_adapters::npy::{Dtype, Header};
-use forge_contract::adapter::{Adapters, SpecFault};
 use forge_event::FailureCode;
 use serde_json::{Value, json};
 
@@ -14,12 +12,6 @@ fn job(format: &str, tracks: &[u8], exposure: &[u8]) -> Job {
     job.spec["tracks"] = json!(job.blobs.keep(tracks).to_string());
     job.spec["exposure"] = json!(job.blobs.keep(exposure).to_string());
     job
-}
-
-fn faults(job: &Job) -> Vec<SpecFault> {
-    let adapter = Registry.newest("cat_model").expect("a built-in kind");
-    let checked = adapter.check_spec(&job.spec, None).expect("valid spec");
-    adapter.check_inputs(&checked.spec, &job.blobs).err().unwrap_or_default()
 }
 
 /// Runs a job and splits the warnings from the rest of the result.
@@ -173,7 +165,7 @@ fn six_hourly_pressures_are_interpolated() {
     );
     let mut strict = of(true);
     strict.spec["strict"] = json!(true);
-    let found = faults(&strict);
+    let found = strict.refusals();
     assert_eq!(
         (found[0].pointer.as_str(), found[0].code, found.len()),
         ("/spec/tracks", FailureCode::MissingPressure, 1)
@@ -199,11 +191,13 @@ fn missing_pressures_are_estimated_from_winds() {
 }
 
 #[test]
-fn invalid_rows_are_skipped_with_a_warning() {
+fn invalid_rows_are_skipped_only_with_a_waiver() {
     let whole = document_and_warnings(&job("hurdat2", ANDREW.as_bytes(), EXPOSURE.as_bytes()));
     let odd = ANDREW.replace("     3,", "     5,")
         + "19920824, 1500,  , HU, 25.6 ,  82.2W, 115,  950, -999, -999,\n19920824, 1200,  , HU, 25.6N,  81.2W, 115,  951,\n";
-    let (document, warnings) = document_and_warnings(&job("hurdat2", odd.as_bytes(), EXPOSURE.as_bytes()));
+    let mut odd = job("hurdat2", odd.as_bytes(), EXPOSURE.as_bytes());
+    odd.run_waiving("malformed_rows");
+    let (document, warnings) = document_and_warnings(&odd);
     assert_eq!(document, whole.0);
     assert!(warnings[0].starts_with("1 malformed row skipped"), "{warnings:?}");
     assert!(warnings[0].contains("line 5: `lat` must end with N or S"), "{warnings:?}");
@@ -219,14 +213,16 @@ fn unusable_storm_keeps_its_track_index() {
     let rows = both.rows(&document);
     assert!(rows.len() == 8 && rows[..4].iter().all(|row| row.loss == 0.0) && rows[4].loss > 0.0);
     assert!(warnings[0].starts_with("1 storm assigned zero loss"), "{warnings:?}");
-    let alone = faults(&job("hurdat2", nothing.as_bytes(), EXPOSURE.as_bytes()));
+    let alone = job("hurdat2", nothing.as_bytes(), EXPOSURE.as_bytes()).refusals();
     assert_eq!((alone[0].code, alone.len()), (FailureCode::MissingPressure, 1));
 }
 
 #[test]
-fn points_without_a_value_are_skipped_with_a_warning() {
+fn points_without_a_value_are_skipped_only_with_a_waiver() {
     let gaps = format!("{EXPOSURE}26,-80,\n27,,5\n28,-80,NaN\n");
-    let (document, warnings) = document_and_warnings(&job("csv", TRACKS.as_bytes(), gaps.as_bytes()));
+    let mut gaps = job("csv", TRACKS.as_bytes(), gaps.as_bytes());
+    gaps.run_waiving("missing_value");
+    let (document, warnings) = document_and_warnings(&gaps);
     assert_eq!(document, document_and_warnings(&job("csv", TRACKS.as_bytes(), EXPOSURE.as_bytes())).0);
     let line = EXPOSURE.lines().count() + 1;
     assert!(warnings[0].starts_with("3 exposure points skipped"), "{warnings:?}");
@@ -247,5 +243,5 @@ fn rates_can_be_a_npy_blob() {
     job.spec["rates"] = json!(job.blobs.keep(&file).to_string());
     assert_eq!(job.run(), expected);
     job.spec["rates"] = json!(job.blobs.keep(b"0.1\n0.2\n").to_string());
-    assert_eq!((faults(&job)[0].pointer.as_str(), faults(&job)[0].code), ("/spec/rates", FailureCode::NotNpy));
+    assert_eq!((job.refusals()[0].pointer.as_str(), job.refusals()[0].code), ("/spec/rates", FailureCode::NotNpy));
 }

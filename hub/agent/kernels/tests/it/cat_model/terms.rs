@@ -46,6 +46,16 @@ fn oed_terms_apply_by_coverage_then_to_property_damage_then_to_the_site() {
         ("LocLimit2Other,LocDed5PD,LocDed6All,LocLimit6All", "60,460,300,5000", 1460.0 - 460.0 + 200.0 - 300.0),
         ("LocDed6All,LocLimit6All,LocParticipation", "100,1000,0.5", 500.0),
         ("LocDed6All,LocPeril", "100,QEQ", 1700.0),
+        ("LocMinDed6All", "900", 800.0),
+        ("LocDed6All,LocDedType6All,LocMinDed6All,LocMaxDed6All", "0.125,2,100,900", 1700.0 - 850.0),
+        ("LocDed1Building,LocDedType1Building,LocMinDed1Building", "0.05,2,300", 1700.0 - 300.0),
+        ("LocDed5PD,LocDedType5PD,LocMaxDed5PD,LocDed6All", "0.125,2,500,100", 1700.0 - 500.0 - 100.0),
+        // A franchise takes the whole loss up to its amount, and nothing from a larger one.
+        ("LocDed1Building,LocDedCode1Building", "1000,2", 700.0),
+        ("LocDed1Building,LocDedCode1Building", "999,2", 1700.0),
+        ("LocDed6All,LocDedCode6All,LocLimit6All", "1600,2,1650", 1650.0),
+        // A code without an amount has no effect.
+        ("LocDedCode6All,LocLimitCode6All", "1,1", 1700.0),
     ] {
         let columns = format!("BuildingTIV,OtherTIV,ContentsTIV,BITIV,{columns}");
         let document = run(&columns, &[&format!("4000,400,1600,800,{terms}")]);
@@ -69,24 +79,52 @@ fn oed_location_counts_once_and_only_if_it_is_covered_for_wind() {
     assert_eq!((aal(&document), aal(&document["ground_up"])), (90.0 + 100.0 + 100.0, 300.0));
     let text = "1 location skipped because `LocPerilsCovered`";
     assert!(warning(&document, text).is_some() && document["warnings"][1].is_null(), "{document}");
-    let twice = run(columns, &["A,1,400,AA1,WW1,10,0", "A,1,400,AA1,WTC,20,0"]);
+    let twice = job(columns, &["A,1,400,AA1,WW1,10,0", "A,1,400,AA1,WTC,20,0"]).run_waiving("duplicate_location");
     assert!(aal(&twice) == 90.0 && warning(&twice, "1 exposure row skipped for repeating").is_some(), "{twice}");
 }
 
 #[test]
-fn columns_that_could_change_the_losses_are_never_ignored_silently() {
-    for (columns, rows, text) in [
-        ("LocMinDed6All,LocMaxDed6All", ["0,0", "5,0"], "losses do not reflect: `LocMinDed6All`"),
-        ("attachment", ["5", "5"], "losses do not reflect: `attachment`"),
-        ("impf_TC,LocName", ["1,a", "2,b"], "ignored exposure columns: `impf_TC`"),
-        ("LocCurrency", ["USD", "EUR"], "1 location in another currency"),
-        ("deductible", ["0.02", "0.05"], "2 locations with a deductible below 1"),
-        ("LocLimit6All,LocLimitType6All", ["0.5,1", "0,0"], "1 location with a limit in percent of the loss"),
+fn columns_that_could_change_the_losses_need_a_waiver() {
+    for (columns, row, doubt, text) in [
+        ("LocDed1Building,LocMinDed6All", "9,50", "ignored_terms", "(`LocMinDed6All`)"),
+        ("LocDed6All,LocDedType6All,LocMaxDed6All", "0.1,1,50", "ignored_terms", "(`LocMaxDed6All`)"),
+        ("LocMinDed6All,LocMaxDed6All", "60,50", "ignored_terms", "a minimum deductible above the maximum"),
+        ("LocDed6All,LocDedCode6All", "50,1", "ignored_terms", "(`LocDedCode6All`)"),
+        ("LocLimit6All,LocLimitCode6All", "50,1", "ignored_terms", "(`LocLimitCode6All`)"),
+        ("LocLimit6All,LocLimitType6All", "0.5,1", "ignored_terms", "1 location with a limit in percent of the loss"),
+        ("LocDed6All,NumberOfBuildings,IsAggregate", "50,3,1", "ignored_terms", "do not reflect: `IsAggregate`"),
+        ("BITIV,BIWaitingPeriod", "100,3", "ignored_terms", "do not reflect: `BIWaitingPeriod`"),
+        ("attachment", "5", "ignored_terms", "do not reflect: `attachment`"),
+        ("WindDed", "5", "ignored_terms", "do not reflect: `WindDed`"),
+        ("Contents Value", "5", "ignored_quantity", "do not reflect: `Contents Value`"),
+        ("deductible", "0.02", "ambiguous_terms", "1 location with a deductible below 1"),
+        ("limit", "0.8", "ambiguous_terms", "1 location with a limit below 1"),
     ] {
-        let rows = rows.map(|row| format!("4000,{row}"));
-        let document = run(&format!("TIV,{columns}"), &[&rows[0], &rows[1]]);
-        assert!(warning(&document, text).is_some() && document["warnings"][1].is_null(), "{document}");
+        let document = job(&format!("BuildingTIV,{columns}"), &[&format!("4000,{row}")]).run_waiving(doubt);
+        assert!(warning(&document, text).is_some(), "{text}: {document}");
     }
+}
+
+#[test]
+fn currencies_are_never_added() {
+    let mixed = job("TIV,LocCurrency", &["400,USD", "400,JPY"]).run_waiving("mixed_currencies");
+    assert!(warning(&mixed, "1 location in another currency than `USD`").is_some(), "{mixed}");
+    let columns = "TIV,LocCurrency,LocPerilsCovered";
+    assert_eq!(aal(&run(columns, &["0,EUR,WTC", "400,JPY,QEQ", "400,USD,WTC", "400,usd,WTC"])), 200.0);
+}
+
+#[test]
+fn descriptive_columns_and_terms_without_effect_are_not_refused() {
+    let descriptive = "OccupancyCode YearUpgraded RoofCover RoofCoverAttachment RoofDeckAttachment \
+        RoofAttachedStructures WallAttachedStructure climate_zone land_cover impf_TC TIV";
+    for column in descriptive.split(' ').chain(["IsAggregate", "BIWaitingPeriod"]) {
+        let document = run(&format!("BuildingTIV,{column}"), &["400,1"]);
+        assert_eq!(aal(&document), 100.0, "{column}");
+    }
+    let document = run("BuildingTIV,OccupancyCode,LocName", &["400,1050,a"]);
+    assert_eq!(document["warnings"], json!(["ignored exposure columns: `OccupancyCode`"]));
+    // The second location has no insured value, and the first has no contents.
+    assert_eq!(aal(&run("BuildingTIV,LocDed3Contents,LocDedCode3Contents", &["400,50,1", ",,"])), 100.0);
 }
 
 #[test]
