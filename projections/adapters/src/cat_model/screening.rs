@@ -69,8 +69,8 @@ fn cell(lat: f64, lon: f64) -> usize {
     ((lat + 90.0) as usize).min(179) * 360 + ((wrapped(lon) + 180.0) as usize).min(359)
 }
 
-/// Returns the cells that a position in the cell `at` would be in if a coordinate had the other sign, or if the two were
-/// swapped.
+/// Returns the cells that a position in the cell `at` would be in if a coordinate had the other sign, or if the two
+/// were swapped.
 fn mistaken(at: usize) -> impl Iterator<Item = usize> {
     let lat = (at / 360) as f64 - 89.5;
     let lon = (at % 360) as f64 - 179.5;

@@ -97,8 +97,8 @@ struct Level {
     /// for a fraction of the insured value.
     deductible: [Option<usize>; 2],
     limit: [Option<usize>; 2],
-    /// The column that says what sort of deductible it is: 0 for a regular one, or [`FRANCHISE`]. The others, such as an
-    /// annual aggregate, are not supported.
+    /// The column that says what sort of deductible it is: 0 for a regular one, or [`FRANCHISE`]. The others, such as
+    /// an annual aggregate, are not supported.
     deductible_code: Option<usize>,
     deductible_min: Option<usize>,
     deductible_max: Option<usize>,
@@ -178,7 +178,7 @@ impl Reader<'_, '_> {
         } else if code.is_some() && (step.has_terms() || is_bounded) {
             self.ignore(level.deductible_code, "a special deductible", covered);
         } else if is_bounded {
-            // The bounds apply to the sum of all deductibles so far, which is a fixed amount only without earlier terms.
+            // The bounds apply to the sum of all deductibles so far. Only without earlier terms is that an amount.
             let low = min.unwrap_or(0.0);
             let high = max.unwrap_or(f64::INFINITY);
             let column = if min.is_some() { level.deductible_min } else { level.deductible_max };

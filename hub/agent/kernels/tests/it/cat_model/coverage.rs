@@ -124,7 +124,10 @@ fn record_without_synthetic_tracks_bounds_only_the_return_periods_that_it_resolv
 #[test]
 fn report_prints_only_significant_digits() {
     let mut document = job(1, &json!({"years": 173, "years_simulated": 10, "return_periods": [200]})).run();
-    let point = |[loss, low, high]: [f64; 3]| json!([{"return_period": 200, "loss": Float(loss), "low": Float(low), "high": Float(high)}]);
+    let point = |numbers: [f64; 3]| {
+        let [loss, low, high] = numbers.map(Float);
+        json!([{"return_period": 200, "loss": loss, "low": low, "high": high}])
+    };
     document["aal"] = json!(Float(3765.57));
     document["oep"] = point([136_224.0, 51_314.0, f64::INFINITY]);
     document["aep"] = point([136_224.0, 136_204.0, 136_244.0]);
