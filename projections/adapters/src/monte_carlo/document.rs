@@ -17,6 +17,7 @@ pub fn document(spec: &Spec, summary: &Summary) -> MonteCarloResult {
     let stderr = variance.map(|variance| standard_error(variance, summary.count));
     let reported_variance = if spec.wants(Output::Variance) { variance } else { None };
     let of_spec = warnings::of_spec(spec).into_iter().map(|warning| format!("{}; {}", warning.detail, warning.fix));
+    let of_samples = warnings::of_samples(spec, summary, mean, variance).into_iter().map(|problem| problem.detail);
     MonteCarloResult {
         samples: summary.count,
         nan: summary.nan,
@@ -36,7 +37,7 @@ pub fn document(spec: &Spec, summary: &Summary) -> MonteCarloResult {
             nan: summary.nan,
         }),
         quantiles: if spec.wants(Output::Quantiles) { Some(quantiles(spec, summary)) } else { None },
-        warnings: of_spec.chain(warnings::of_samples(spec, summary, mean, variance)).collect(),
+        warnings: of_spec.chain(of_samples).collect(),
     }
 }
 

@@ -3,8 +3,9 @@
 use super::covariance::ASSETS_MAX;
 use super::expr::{CONSTANTS_MAX, VARIABLES_MAX};
 use super::hist::EDGES_MAX;
-use super::spec::{SAMPLES_MAX, STEPS_MAX};
+use super::spec::{DOUBTS, SAMPLES_MAX, STEPS_MAX};
 use super::tail::TAIL_SAMPLES_MAX;
+use crate::waivers;
 use alloc::boxed::Box;
 use alloc::vec;
 use alloc::vec::Vec;
@@ -203,7 +204,8 @@ pub fn describe() -> Kind {
                 "Compute quantiles in either tail, and their expected shortfalls, exactly if fewer than a million samples lie beyond them. \
                  The median and other quantiles have a relative error of at most 2⁻⁸, unless the samples span dozens of orders of magnitude.",
             ),
-            with_default("strict", Type::Boolean, false, "Treat warnings about the spec as errors."),
+            with_default("strict", Type::Boolean, false, "Treat warnings as errors."),
+            waivers::field(DOUBTS),
         ],
         variants,
         example: json!({"model": "european", "params": option, "samples": 1_000_000, "seed": 42}),

@@ -59,7 +59,7 @@ impl Adapter for MonteCarlo {
     }
 
     fn version(&self) -> u16 {
-        4
+        5
     }
 
     fn model(&self) -> ExecutionModel<'_> {
@@ -79,10 +79,9 @@ impl Adapter for MonteCarlo {
                 let fix = "save it with numpy.save, upload the file, and pass its digest instead";
                 faults.add("/spec/params/covariance", FailureCode::TooLargeInline, detail, fix);
             }
-            if parsed.strict {
-                for warning in warnings::of_spec(parsed) {
-                    let fix = format!("{}; to run the job as it is, use `strict=false`", warning.fix);
-                    faults.add(format!("/spec{}", warning.field), warning.code, warning.detail, &fix);
+            for warning in warnings::of_spec(parsed) {
+                if let Some(refusal) = parsed.tolerance().refusal(warning.into()) {
+                    faults.push(refusal);
                 }
             }
         }
@@ -92,11 +91,14 @@ impl Adapter for MonteCarlo {
     }
 
     fn check_inputs(&self, spec: &[u8], blobs: &dyn Blobs) -> Result<(), Vec<SpecFault>> {
-        let checked = match &parse_checked::<Spec>(spec).model() {
+        let spec = parse_checked::<Spec>(spec);
+        let checked = match &spec.model() {
             Model::Bootstrap { column, .. } => bootstrap::check(blobs, column).map_err(|f| f.at("/spec/params/column")),
             Model::PortfolioVarBlob { weights, covariance, .. } => {
                 let read = covariance::of_blob(blobs, covariance, weights.len());
-                read.map(drop).map_err(|f| f.at("/spec/params/covariance"))
+                let triangle = read.map_err(|f| alloc::vec![f.at("/spec/params/covariance")])?;
+                let warning = warnings::of_variances((0..weights.len()).map(|i| triangle[i * (i + 1) / 2 + i]));
+                warning.and_then(|warning| spec.tolerance().refusal(warning.into())).map_or(Ok(()), Err)
             }
             _ => Ok(()),
         };
@@ -205,6 +207,9 @@ impl Reducer for MonteCarlo {
     fn reduce(&self, past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fault> {
         let spec = parse_checked::<Spec>(past.spec);
         let summary = accumulator::summary(&spec, &past.stages[0], blobs)?;
+        for problem in warnings::of_samples(&spec, &summary, document::mean(&summary), document::variance(&summary)) {
+            spec.tolerance().judge(problem)?;
+        }
         Ok(document::document(&spec, &summary).encode())
     }
 

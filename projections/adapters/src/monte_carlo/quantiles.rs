@@ -10,9 +10,12 @@ use core::cmp::{max_by, min_by};
 use forge_spec::results::Float;
 use forge_spec::results::report::Z_95;
 
-/// Returns the requested quantiles of the samples that are not NaN.
+/// Returns the requested quantiles. Like the mean, they are NaN if any sample is.
 pub fn quantiles(spec: &Spec, summary: &Summary) -> Vec<Quantile> {
-    let count = summary.count - summary.nan;
+    if summary.nan > 0 {
+        return spec.quantiles().iter().copied().map(undefined).collect();
+    }
+    let count = summary.count;
     let (buckets, sketch_error) = sketched(summary);
     let ascending = Side::new(buckets.iter().copied());
     let descending = Side::new(buckets.iter().rev().copied());
@@ -50,19 +53,39 @@ pub fn quantiles(spec: &Spec, summary: &Summary) -> Vec<Quantile> {
         // The sketch's rounding is taken to be uniform within its bound.
         let rounding_error = error * shortfall / libm::sqrt(3.0);
         let [low_rank, high_rank] = interval_ranks(q, count);
+        // If no sample bounds the quantile on the side of its tail, the samples cannot bound the mean of that tail either.
+        let is_bounded = if q > 0.5 { high_rank < count as i64 } else { low_rank >= 0 };
+        let shortfall_error =
+            if is_bounded { libm::hypot(side.mean_error(samples_beyond, count), rounding_error) } else { f64::NAN };
         Quantile {
             q: Float(q),
             value: Float(value),
             low: Some(Float(bound(low_rank, -1.0))),
             high: Some(Float(bound(high_rank, 1.0))),
             expected_shortfall: Float(shortfall),
-            expected_shortfall_stderr: Some(Float(libm::hypot(side.mean_error(samples_beyond, count), rounding_error))),
+            expected_shortfall_stderr: Some(Float(shortfall_error)),
             rule: "lower".into(),
             exact: error == 0.0,
             relative_error: Float(error),
         }
     };
     spec.quantiles().iter().map(quantile).collect()
+}
+
+/// Returns quantile `q` of samples that include NaN.
+fn undefined(q: f64) -> Quantile {
+    let nan = Float(f64::NAN);
+    Quantile {
+        q: Float(q),
+        value: nan,
+        low: Some(nan),
+        high: Some(nan),
+        expected_shortfall: nan,
+        expected_shortfall_stderr: Some(nan),
+        rule: "lower".into(),
+        exact: false,
+        relative_error: nan,
+    }
 }
 
 /// Returns the zero-based ranks of the samples that enclose quantile `q` of the model with a probability of 95%.

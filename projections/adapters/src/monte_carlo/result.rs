@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 use alloc::{format, vec};
 use forge_contract::adapter::Metadata;
 use forge_spec::fields::{Field, Type, optional, required};
-use forge_spec::results::format::{counted, estimate, grouped, interval, round_step, rounded, rounded_to};
+use forge_spec::results::format::{counted, estimate, grouped, interval, large, round_step, rounded, rounded_to};
 use forge_spec::results::report::{Chart, Content, FollowUp, Report, Summary, Table, Z_95};
 use forge_spec::results::{Document, Float, Numbers, list_of, unsigned, warnings_field};
 use serde::{Deserialize, Serialize};
@@ -92,9 +92,9 @@ impl Quantile {
     fn rounded_with_interval(&self, sign: f64) -> [String; 3] {
         let value = sign * self.value.0;
         match self.low.zip(self.high) {
-            Some((low, high)) if sign < 0.0 => interval(value, -high.0, -low.0),
-            Some((low, high)) => interval(value, low.0, high.0),
-            None => [self.without_error(value), String::new(), String::new()],
+            Some((low, high)) if !value.is_nan() && sign < 0.0 => rounded_interval(value, -high.0, -low.0),
+            Some((low, high)) if !value.is_nan() => rounded_interval(value, low.0, high.0),
+            _ => [self.without_error(value), String::new(), String::new()],
         }
     }
 
@@ -107,8 +107,9 @@ impl Quantile {
     /// Formats the expected shortfall times `sign`, with its standard error.
     fn shortfall_text(&self, sign: f64) -> String {
         let shortfall = sign * self.expected_shortfall.0;
-        match self.expected_shortfall_stderr.and_then(Float::finite) {
-            Some(error) => estimate(shortfall, error).to_string(),
+        match self.expected_shortfall_stderr.map(Float::finite) {
+            Some(Some(error)) => estimate(shortfall, error).to_string(),
+            Some(None) => roughly(shortfall),
             None => self.without_error(shortfall),
         }
     }
@@ -118,6 +119,26 @@ impl Quantile {
     fn without_error(&self, value: f64) -> String {
         rounded_to(value, if self.exact { 6 } else { 3 })
     }
+}
+
+/// Formats an estimate and the ends of its interval. If one end is open, the other decides which digits are significant.
+fn rounded_interval(value: f64, low: f64, high: f64) -> [String; 3] {
+    if low.is_finite() && high.is_finite() {
+        interval(value, low, high)
+    } else if low.is_finite() && low < value {
+        let [value, low, _] = interval(value, low, value + (value - low));
+        [value, low, large(high)]
+    } else if high.is_finite() && value < high {
+        let [value, _, high] = interval(value, value - (high - value), high);
+        [value, large(low), high]
+    } else {
+        [value, low, high].map(roughly)
+    }
+}
+
+/// Formats an estimate whose error the samples cannot bound, with two significant digits.
+fn roughly(value: f64) -> String {
+    large(format!("{value:.1e}").parse().unwrap_or(value))
 }
 
 impl Document for MonteCarloResult {
@@ -136,7 +157,7 @@ impl Document for MonteCarloResult {
         ];
         let quantile = vec![
             required("q", float(), "The quantile's probability, such as 0.99 for p99."),
-            required("value", float(), "The quantile."),
+            required("value", float(), "The quantile; NaN if any sample is NaN."),
             optional(
                 "low",
                 float(),
@@ -156,7 +177,7 @@ impl Document for MonteCarloResult {
             optional(
                 "expected_shortfall_stderr",
                 float(),
-                "Standard error of `expected_shortfall`, from sampling and `relative_error`.",
+                "Standard error of `expected_shortfall`, from sampling and `relative_error`; NaN if there are too few samples.",
             ),
             required("rule", Type::Enum(&["lower"]), "The quantile definition, as in NumPy's `method`."),
             required(
@@ -323,8 +344,11 @@ impl MonteCarloResult {
         let mean = self.mean_with_error();
         report.caption = format!("{quantity}, from {}", counted(self.samples, "sample"));
         report.statistic(label, mean.to_string());
-        if let Some(error) = mean.standard_error {
+        if mean.standard_error.is_some() {
             report.caption += " (± one standard error)";
+        }
+        // Samples that are all equal say nothing about the width of the interval.
+        if let Some(error) = mean.standard_error.filter(|error| *error > 0.0) {
             let [low, high] = [-Z_95, Z_95].map(|z| estimate(self.mean.0 + z * error, error));
             report.statistic("95% CI", format!("{}{} to {}{}", low.value, low.unit, high.value, high.unit));
         }
@@ -355,7 +379,12 @@ impl MonteCarloResult {
         let note = if estimate.error.is_some() { " (bootstrap standard error)" } else { "" };
         report.statistic(format!("Estimated {statistic}"), format!("{estimate}{note}"));
         let quantile = |q: f64| self.quantiles.iter().flatten().find(|quantile| quantile.q.0 == q);
-        if let Some((low, high)) = quantile(0.025).zip(quantile(0.975)) {
+        // With too few resamples, the ends of the interval are themselves unbounded.
+        let is_bounded = |end: Option<Float>| end.is_none_or(|end| end.0.is_finite());
+        if let Some((low, high)) = quantile(0.025).zip(quantile(0.975))
+            && is_bounded(low.low)
+            && is_bounded(high.high)
+        {
             let [_, low, high] = interval(self.mean.0, low.value.0, high.value.0);
             report.statistic("95% CI", format!("{low} to {high} (percentile interval)"));
         }

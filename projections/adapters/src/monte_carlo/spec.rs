@@ -3,6 +3,7 @@
 use super::fields::describe;
 use super::model::Model;
 use super::params::Params;
+use crate::waivers::{Doubts, Tolerance};
 use alloc::format;
 use alloc::vec;
 use alloc::vec::Vec;
@@ -20,6 +21,16 @@ const SAMPLES_DEFAULT: u64 = 1_000_000;
 const RESAMPLES_DEFAULT: u64 = 10_000;
 /// Maximum number of time steps per path.
 pub const STEPS_MAX: u64 = 65_536;
+/// The problems that fail a job unless it waives them.
+pub const DOUBTS: Doubts = &[
+    "antithetic_distribution",
+    "barrier_breached",
+    "correlation_matrix",
+    "heavy_tail",
+    "implausible_unit",
+    "infinite_variance",
+    "variance_out_of_range",
+];
 
 /// A statistic that a job can request.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -59,9 +70,17 @@ pub struct Spec {
     pub exact_tail: bool,
     /// Whether warnings are treated as errors.
     pub strict: bool,
+    /// The doubts about the input that the job accepts as warnings, sorted by name.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub waive: Vec<FailureCode>,
 }
 
 impl Spec {
+    /// Returns which problems with the input this job accepts.
+    pub fn tolerance(&self) -> Tolerance<'_> {
+        Tolerance { doubts: DOUBTS, is_strict: self.strict, waived: &self.waive }
+    }
+
     /// Returns whether the job requests this output.
     pub fn wants(&self, output: Output) -> bool {
         self.outputs.iter().flatten().any(|wanted| *wanted == output)
@@ -122,6 +141,8 @@ impl Spec {
         spec.fill_outputs(faults);
         spec.check_edges(faults);
         spec.check_quantiles(faults);
+        spec.waive.sort_unstable_by_key(|code| code.name());
+        spec.waive.dedup();
         Some(spec)
     }
 

@@ -1,7 +1,7 @@
 //! Detects jobs whose result is probably not what the user wants, or less accurate than its standard error suggests.
 //!
-//! [`of_spec`] needs only the spec, so `strict` turns its warnings into errors before any credit is spent.
-//! [`of_samples`] judges the finished job.
+//! [`of_spec`] needs only the spec, so a job is refused for its problems before any credit is spent.
+//! [`of_samples`] judges the finished job. [`Spec::tolerance`] says which problems are errors.
 
 use super::model::{Gbm, Heston, Model, Right};
 use super::params::{Covariance, Params};
@@ -11,16 +11,17 @@ use super::summary::Summary;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
+use forge_contract::adapter::{Fault, SpecFault};
 use forge_event::FailureCode;
 use forge_spec::results::format::{counted, grouped, percent, rounded, rounded_to};
 use forge_spec::results::report::non_finite_warnings;
 
-/// A parameter above its limit here gets a warning, because it was probably given in percent instead of as a fraction.
+/// A parameter above its limit here is refused, because it was probably given in percent instead of as a fraction.
 const VOLATILITY_PLAUSIBLE_MAX: f64 = 2.0;
 const RATE_PLAUSIBLE_MAX: f64 = 0.25;
 const VARIANCE_PLAUSIBLE_MAX: f64 = 1.0;
 const XI_PLAUSIBLE_MAX: f64 = 10.0;
-/// A maturity of at least this many years gets a warning, because it was probably given in days or months.
+/// A maturity of at least this many years is refused, because it was probably given in days or months.
 const MATURITY_IMPLAUSIBLE_MIN: f64 = 30.0;
 /// A job with fewer samples gets a warning, because its standard error is itself too uncertain.
 const SAMPLES_RELIABLE_MIN: u64 = 100;
@@ -30,16 +31,27 @@ const TAIL_SAMPLES_RELIABLE_MIN: f64 = 25.0;
 /// A job gets a warning if a single sample accounts for more than this fraction of the variance. The central limit
 /// theorem then does not apply yet, so the standard error is unreliable.
 const VARIANCE_SHARE_MAX: f64 = 0.05;
+/// A job fails if a single sample accounts for more than this fraction of the variance, and also for more than this many
+/// average samples do. The second limit keeps a small job with an ordinary payoff from failing by chance.
+const HEAVY_TAIL_SHARE_MIN: f64 = 0.2;
+const HEAVY_TAIL_SAMPLES_MIN: f64 = 2000.0;
 
 /// A problem with a spec.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Warning {
     /// JSON pointer to the field, relative to the spec.
     pub field: String,
-    /// The error code with which the job is rejected if its spec sets `strict`.
+    /// The error code with which the job is rejected, unless it tolerates the problem.
     pub code: FailureCode,
     pub detail: String,
     pub fix: String,
+}
+
+impl From<Warning> for SpecFault {
+    fn from(warning: Warning) -> SpecFault {
+        let pointer = format!("/spec{}", warning.field);
+        SpecFault { pointer, code: warning.code, detail: warning.detail, fix: Some(warning.fix) }
+    }
 }
 
 #[derive(Default)]
@@ -60,6 +72,19 @@ pub fn of_spec(spec: &Spec) -> Vec<Warning> {
     }
     found.check_outputs(spec);
     found.0
+}
+
+/// Returns a warning if the diagonal of a portfolio's covariance is that of a correlation matrix.
+pub fn of_variances(mut variances: impl ExactSizeIterator<Item = f64>) -> Option<Warning> {
+    if variances.len() < 2 || !variances.all(|variance| (variance - 1.0).abs() < 1e-6) {
+        return None;
+    }
+    Some(Warning {
+        field: "/params/covariance".into(),
+        code: FailureCode::CorrelationMatrix,
+        detail: "every variance is 1, so `covariance` looks like a correlation matrix".into(),
+        fix: "multiply entry (i, j) by the volatilities of assets i and j".into(),
+    })
 }
 
 impl Found {
@@ -151,13 +176,8 @@ impl Found {
 
     /// Warns if the covariance looks like a correlation matrix, or if all quantiles describe gains.
     fn check_portfolio(&mut self, covariance: &Covariance, quantiles: &[f64]) {
-        if let Covariance::Rows(rows) = covariance
-            && rows.len() > 1
-            && rows.iter().enumerate().all(|(i, row)| (row[i] - 1.0).abs() < 1e-6)
-        {
-            let detail = "every variance is 1, so `covariance` looks like a correlation matrix";
-            let fix = "multiply entry (i, j) by the volatilities of assets i and j";
-            self.add("/params/covariance", FailureCode::CorrelationMatrix, detail, fix);
+        if let Covariance::Rows(rows) = covariance {
+            self.0.extend(of_variances(rows.iter().enumerate().map(|(i, row)| row[i])));
         }
         if let Some(q) = quantiles.first()
             && quantiles.iter().all(|q| *q > 0.5)
@@ -226,11 +246,12 @@ fn second_moment_explosion(heston: &Heston) -> f64 {
     }
 }
 
-/// Returns the warnings about a finished job, given the mean and variance of its samples.
-pub fn of_samples(spec: &Spec, summary: &Summary, mean: f64, variance: Option<f64>) -> Vec<String> {
+/// Returns the problems of a finished job, given the mean and variance of its samples.
+pub fn of_samples(spec: &Spec, summary: &Summary, mean: f64, variance: Option<f64>) -> Vec<Fault> {
     let infinite = summary.positive_infinite + summary.negative_infinite;
     if summary.nan + infinite > 0 {
-        return non_finite_warnings("samples", summary.nan, infinite).collect();
+        let texts = non_finite_warnings("samples", summary.nan, infinite);
+        return texts.map(|text| Fault::new(FailureCode::NotFinite, text)).collect();
     }
     let Some(variance) = variance else { return Vec::new() };
     let min = summary.min.value();
@@ -242,28 +263,32 @@ pub fn of_samples(spec: &Spec, summary: &Summary, mean: f64, variance: Option<f6
     let share = distance / variance * distance / (count - 1.0);
     let share_max = VARIANCE_SHARE_MAX.max(SAMPLES_RELIABLE_MIN as f64 / count);
 
-    let warning = if min == max {
+    let problem = if min == max {
         if !is_random(&spec.model()) {
             return Vec::new();
         }
-        format!(
+        let detail = format!(
             "all {} samples equal {}, so the standard error of 0 says nothing about outcomes too rare to have been \
              sampled; check the parameters, or use more samples",
             grouped(summary.count),
             rounded(min)
-        )
+        );
+        Fault::new(FailureCode::TooFewSamples, detail)
     } else if !(variance / count).is_normal() {
-        "the variance of the samples underflows or overflows a double, so the standard error is wrong".into()
+        let detail = "the variance of the samples underflows or overflows a double, so the standard error is wrong";
+        Fault::new(FailureCode::VarianceOutOfRange, detail)
     } else if share > share_max {
-        format!(
+        let detail = format!(
             "a single sample accounts for {} of the variance: the result depends on rare events or a heavy tail, so \
              the mean and its standard error are unreliable; use more samples, and check that the variance is finite",
             percent(share)
-        )
+        );
+        let is_heavy = share > HEAVY_TAIL_SHARE_MIN.max(HEAVY_TAIL_SAMPLES_MIN / count);
+        Fault::new(if is_heavy { FailureCode::HeavyTail } else { FailureCode::TooFewSamples }, detail)
     } else {
         return Vec::new();
     };
-    alloc::vec![warning]
+    alloc::vec![problem]
 }
 
 /// Returns `false` if all samples are known to be equal.

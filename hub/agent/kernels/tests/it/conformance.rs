@@ -33,7 +33,7 @@ fn null_conforms() {
 fn pi_conforms() {
     for antithetic in [false, true] {
         let spec = json!({"model": "pi", "samples": 5000, "seed": 1, "antithetic": antithetic, "outputs": ALL,
-            "hist": {"edges": [0, 1, 2, 4]}, "quantiles": [0, 0.3, 0.9, 1], "exact_tail": true});
+            "hist": {"edges": [0, 1, 2, 4]}, "quantiles": [0, 0.3, 0.9, 1], "exact_tail": true, "waive": ["antithetic_distribution"]});
         check("monte_carlo", spec, &[None, Some(7), Some(64), Some(4999)]);
     }
 }
@@ -60,7 +60,7 @@ fn options_conform() {
     for (i, (model, params)) in models.into_iter().enumerate() {
         let spec = json!({"model": model, "params": params, "samples": 1500, "seed": "18446744073709551615", "stream": i,
             "antithetic": i % 2 == 1, "outputs": ALL, "hist": {"edges": [0.0, 5.5, 10.0, 50.0]},
-            "quantiles": [0.01, 0.5, 0.99], "exact_tail": i < 3});
+            "quantiles": [0.01, 0.5, 0.99], "exact_tail": i < 3, "waive": ["antithetic_distribution"]});
         check("monte_carlo", spec, &[None, Some(1), Some(7), Some(64), Some(1024)]);
     }
 }
@@ -70,7 +70,8 @@ fn large_distributions_stay_out_of_the_log() {
     // Values of both signs and all magnitudes fill the sketch, and a tenth of them are in a tail.
     let wild = "if(u1 < 0.5, -1, 1) * exp((u0 - 0.5) * 1420)";
     let spec = json!({"model": "expr", "params": {"expression": wild}, "samples": 60_000, "outputs": ALL,
-        "hist": {"edges": Vec::from_iter(0..=5000)}, "quantiles": [0.05, 0.5, 0.95], "exact_tail": true});
+        "hist": {"edges": Vec::from_iter(0..=5000)}, "quantiles": [0.05, 0.5, 0.95], "exact_tail": true,
+        "waive": ["variance_out_of_range"]});
     let blobs = &MemoryBlobs::default();
     let job = TestJob { adapter: &MonteCarlo, spec, groupings: Vec::new(), blobs, run: &kernel::run };
     assert_eq!(job.job(None, false).expect("the job succeeds"), job.job(Some(9_000), false).expect("the job succeeds"));
@@ -82,7 +83,7 @@ fn non_finite_samples_are_counted_and_reported() {
     let params = json!({"spot": 1e300, "strike": 1, "rate": -800, "dividend_yield": -1e4, "volatility": 90, "maturity": 1,
         "option": "call"});
     let spec = json!({"model": "european", "params": params, "samples": 400, "seed": 3, "outputs": ALL,
-        "hist": {"edges": [0, 1]}, "quantiles": [0.2, 0.9], "exact_tail": true});
+        "hist": {"edges": [0, 1]}, "quantiles": [0.2, 0.9], "exact_tail": true, "waive": ["implausible_unit", "variance_out_of_range"]});
     let document = check("monte_carlo", spec, &[None, Some(3), Some(100)]);
     let read: Value = serde_json::from_str(&document).expect("a document is JSON");
     assert!(read["inf"].as_u64() > Some(0) || read["nan"].as_u64() > Some(0), "{document}");
@@ -98,7 +99,7 @@ fn barrier_breached_at_inception_counts_as_hit() {
         for (name, value) in more.as_object().expect("fields") {
             params[name] = value.clone();
         }
-        let spec = json!({"model": model, "params": params, "samples": 3000, "seed": 7});
+        let spec = json!({"model": model, "params": params, "samples": 3000, "seed": 7, "waive": ["barrier_breached"]});
         let adapter = Registry.newest("monte_carlo").and_then(|adapter| adapter.reducer()).expect("the kind is known");
         let blobs = &MemoryBlobs::default();
         let test_job = TestJob { adapter, spec, groupings: Vec::new(), blobs, run: &kernel::run };

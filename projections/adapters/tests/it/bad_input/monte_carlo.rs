@@ -82,8 +82,8 @@ fn options(cases: &mut Cases) {
     of.shard_cells(0, "out_of_range");
     of.accepted("a whole number with an exponent", "/samples", json!(1e5));
     of.accepted("no dividends", "/params/dividend_yield", json!(null));
-    let strict = with(&with(&european, "/strict", json!(true)), "/params/volatility", json!(20));
-    of.spec("a volatility in percent", strict, "/params/volatility", "implausible_unit");
+    let in_percent = with(&european, "/params/volatility", json!(20));
+    of.spec("a volatility in percent", in_percent, "/params/volatility", "implausible_unit");
     let many = with(&european, "/samples", json!(1u64 << 40));
     cases.of(KIND, &many).shard_cells(255, "out_of_range");
     let asian = spec("asian", option(json!({"steps": 12, "averaging": "arithmetic"})));
@@ -104,11 +104,12 @@ fn options(cases: &mut Cases) {
             ("/params/knock", json!("over"), "", "unknown_value"),
         ],
     );
+    let waived = with(&barrier, "/waive", json!(["barrier_breached"]));
+    cases.of(KIND, &waived).accepted("a barrier breached at the start", "/params/spot", json!(130));
     let mut of = cases.of(KIND, &barrier);
-    of.accepted("a barrier breached at the start", "/params/spot", json!(130));
     of.spec(
         "a barrier breached at the start",
-        with(&with(&barrier, "/params/spot", json!(130)), "/strict", json!(true)),
+        with(&barrier, "/params/spot", json!(130)),
         "/params/barrier",
         "barrier_breached",
     );
@@ -225,8 +226,8 @@ fn expressions(cases: &mut Cases) {
 }
 
 fn portfolios(cases: &mut Cases) {
-    let identity = json!([[1, 0, 0], [0, 1, 0], [0, 0, 1]]);
-    let good = json!({"weights": [100, -50, 25], "mean": [0.01, 0.02, 0], "covariance": identity});
+    let diagonal = json!([[1, 0, 0], [0, 4, 0], [0, 0, 9]]);
+    let good = json!({"weights": [100, -50, 25], "mean": [0.01, 0.02, 0], "covariance": diagonal});
     let mut of = cases.of(KIND, &spec("portfolio_var", good));
     of.fields("antithetic pairs that cancel", [("/antithetic", json!(true), "", "out_of_range")]);
     let apart = json!([[1, -0.9, -0.9], [-0.9, 1, -0.9], [-0.9, -0.9, 1]]);
@@ -252,17 +253,18 @@ fn portfolios(cases: &mut Cases) {
         (&[3, 3], &[1.0, 0.0, 0.0, 0.0, f64::NAN, 0.0, 0.0, 0.0, 1.0], "not_finite"),
         (&[3, 3], &[1.0, 0.0, 0.0, 0.5, 1.0, 0.0, 0.0, 0.0, 1.0], "not_symmetric"),
         (&[3, 3], &[1.0, 2.0, 0.0, 2.0, 1.0, 0.0, 0.0, 0.0, 1.0], "not_positive_semidefinite"),
+        (&[3, 3], &[1.0, 0.5, 0.0, 0.5, 1.0, 0.0, 0.0, 0.0, 1.0], "correlation_matrix"),
     ] {
         let covariance = of.keep(&files::npy(shape, values));
         of.fields("invalid covariances", [("/params/covariance", covariance, "", code)]);
     }
-    let whole = of.keep(&files::npy(&[3, 3], &[1.0, 0.0, 0.0, 0.0, 1.0, 0.0, 0.0, 0.0, 1.0]));
+    let whole = of.keep(&files::npy(&[3, 3], &[1.0, 0.0, 0.0, 0.0, 4.0, 0.0, 0.0, 0.0, 9.0]));
     of.accepted("a covariance in a blob", "/params/covariance", whole);
-    of.accepted("a lower-triangular covariance", "/params/covariance", json!([[1], [0, 1], [0, 0, 1]]));
+    of.accepted("a lower-triangular covariance", "/params/covariance", json!([[1], [0, 4], [0, 0, 9]]));
     of.accepted(
         "a covariance with rounding errors",
         "/params/covariance",
-        json!([[1, 0.1, 0], [0.1 + 1e-12, 1, 0], [0, 0, 1]]),
+        json!([[1, 0.1, 0], [0.1 + 1e-12, 1, 0], [0, 0, 9]]),
     );
     of.fields(
         "mismatched list lengths",

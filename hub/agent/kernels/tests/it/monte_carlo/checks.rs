@@ -6,7 +6,7 @@ use forge_adapters::monte_carlo::MonteCarlo;
 use forge_adapters::monte_carlo::model::Model;
 use forge_adapters::monte_carlo::payload::Payload;
 use forge_adapters::monte_carlo::plan::{self, ShardLayout};
-use forge_adapters::monte_carlo::spec::Spec;
+use forge_adapters::monte_carlo::spec::{DOUBTS, Spec};
 use forge_adapters::monte_carlo::summary::{FloatBits, ShardResult, Summary};
 use forge_adapters::monte_carlo::verify::{
     CHECK_CAUCHY_SCHWARZ, CHECK_COUNT, CHECK_FORM, CHECK_HIST, CHECK_MODEL, CHECK_RANGE, CHECK_SKETCH,
@@ -125,7 +125,7 @@ fn extreme_parameters_can_be_planned() {
             for rate in [-1e308, -5.0, 0.0, 5.0, 1e308] {
                 let spec = json!({"model": "european", "samples": 1000, "seed": 1, "outputs": ["quantiles"],
                     "quantiles": [0.5], "params": {"spot": spot, "strike": 1, "rate": rate, "dividend_yield": 0,
-                    "volatility": volatility, "maturity": 2, "option": "put"}});
+                    "volatility": volatility, "maturity": 2, "option": "put"}, "waive": DOUBTS});
                 run(&spec, None, &MemoryBlobs::default());
             }
         }

@@ -61,6 +61,21 @@ fn interval_is_open_where_no_sample_bounds_it() {
 }
 
 #[test]
+fn quantile_beyond_the_samples_has_no_shortfall_error_and_few_digits() {
+    // Two of 200 samples lie beyond p99, so none of them bounds it from above with a probability of 97.5%.
+    let spec = json!({"model": "expr", "params": {"expression": "z0"}, "samples": 200, "quantiles": [0.99], "exact_tail": true});
+    let (document, ..) = run(&spec, None, &MemoryBlobs::default());
+    assert_eq!(document["quantiles"][0]["expected_shortfall_stderr"]["value"], Value::Null, "{document}");
+    let format = forge_adapters::result_format("monte_carlo").expect("a built-in kind");
+    let report = (format.report)(document.to_string().as_bytes(), &spec, &Default::default()).expect("a report");
+    for label in ["p99", "ES at p99"] {
+        let (_, text) = report.statistics.iter().find(|(name, _)| name == label).expect(label);
+        let figure = text.split(' ').next().expect("a number");
+        assert!(figure.len() <= "2.345".len() && !text.contains('±'), "{label}: {text}");
+    }
+}
+
+#[test]
 fn errors_include_the_rounding_of_the_sketch() {
     // The bucket of 33 is [33, 33.25), so more samples do not bring the sketch closer to it.
     let spec = json!({"model": "expr", "params": {"expression": "if(u0 < 0.9, 0, if(u0 < 0.9999, 33, 34))"},

@@ -3,6 +3,7 @@
 use super::expression::random_text;
 use super::{adapter, run};
 use crate::opencl::OpenCl;
+use forge_adapters::monte_carlo::spec::DOUBTS;
 use forge_conformance::{Kernel, MemoryBlobs, TestJob};
 use forge_kernels::monte_carlo as kernel;
 use proptest::prelude::*;
@@ -97,7 +98,7 @@ impl Random {
     fn spec(&mut self, shape: usize, text: &str) -> Value {
         let (model, params) = self.model(shape, text);
         let mut spec = json!({"model": model, "params": params, "samples": self.draw(1..3000), "seed": self.draw(1u64 << 40..1 << 50),
-            "stream": self.draw(1u64 << 40..1 << 50), "antithetic": shape % 3 == 1});
+            "stream": self.draw(1u64 << 40..1 << 50), "antithetic": shape % 3 == 1, "waive": DOUBTS});
         if shape % 4 != 3 {
             spec["outputs"] = json!(["mean", "variance", "stderr", "hist", "quantiles"]);
             spec["quantiles"] = json!([self.draw(0.0..0.5), 0.5, self.draw(0.5..=1.0)]);

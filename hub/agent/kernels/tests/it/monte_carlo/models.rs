@@ -2,6 +2,7 @@
 
 use super::{adapter, evaluated, run};
 
+use forge_adapters::monte_carlo::spec::DOUBTS;
 use forge_adapters::npy::{Dtype, Header};
 use forge_conformance::{MemoryBlobs, MemoryHost, TestJob};
 use forge_contract::adapter::{JobProgress, NoBlobs, PlanHints, SpecFault};
@@ -76,6 +77,7 @@ fn every_model_conforms() {
             let mut spec = good(model);
             spec["antithetic"] = json!(antithetic && model != "portfolio_var");
             spec["exact_tail"] = json!(antithetic);
+            spec["waive"] = json!(["antithetic_distribution"]);
             let document = conforming(spec, &MemoryBlobs::default());
             assert_eq!([&document["nan"], &document["inf"]], [0, 0], "{model}");
             assert!(document["variance"]["value"].as_f64() > Some(0.0), "{model}: {document}");
@@ -120,6 +122,20 @@ fn non_finite_values_are_counted() {
     let document = conforming(spec, &MemoryBlobs::default());
     assert!(document["nan"].as_u64() > Some(50) && document["inf"].as_u64() > Some(100), "{document}");
     assert_eq!(document["mean"]["value"], Value::Null);
+}
+
+#[test]
+fn quantiles_of_samples_that_include_nan_are_nan() {
+    for exact_tail in [false, true] {
+        let spec = json!({"model": "expr", "params": {"expression": "sqrt(u0 - 0.01)"}, "samples": 5000,
+            "quantiles": [0.05, 0.5], "exact_tail": exact_tail});
+        let (document, _) = run(&spec, None, &MemoryBlobs::default());
+        for quantile in document["quantiles"].as_array().expect("a list") {
+            for field in ["value", "low", "high", "expected_shortfall", "expected_shortfall_stderr"] {
+                assert_eq!(quantile[field]["bits"], "0x7ff8000000000000", "{field} of {quantile}");
+            }
+        }
+    }
 }
 
 #[test]
@@ -309,6 +325,7 @@ fn extreme_heston_parameters_pass_the_checks() {
                         spec["params"][field] = json!(value);
                     }
                     spec["samples"] = json!(40);
+                    spec["waive"] = json!(DOUBTS);
                     spec["outputs"] = json!(ALL);
                     spec["hist"] = json!({"edges": [0, 1]});
                     spec["quantiles"] = json!([0.2, 0.9]);

@@ -1,6 +1,7 @@
 //! Property tests: results are independent of sharding and merge order, and no input makes the checks panic.
 
 use super::{adapter, run};
+use forge_adapters::monte_carlo::spec::DOUBTS;
 use forge_adapters::monte_carlo::summary::ShardResult;
 use forge_conformance::{MemoryBlobs, MemoryHost};
 use forge_contract::adapter::{JobProgress, NoBlobs, Plan, PlanHints};
@@ -42,7 +43,7 @@ fn spec() -> impl Strategy<Value = Value> {
     (params(), 1..900u64, any::<[u64; 2]>(), any::<[bool; 2]>(), proptest::collection::vec(0.0..=1.0f64, 1..4)).prop_map(
         |((model, params), samples, [seed, stream], [antithetic, exact_tail], quantiles)| {
             json!({"model": model, "params": params, "samples": samples, "seed": seed, "stream": stream.to_string(),
-                "antithetic": antithetic, "exact_tail": exact_tail, "quantiles": quantiles,
+                "antithetic": antithetic, "exact_tail": exact_tail, "quantiles": quantiles, "waive": DOUBTS,
                 "outputs": ["mean", "variance", "stderr", "hist", "quantiles"], "hist": {"edges": [0.0, 0.1, 3.0, 50.0]}})
         },
     )
