@@ -1,4 +1,4 @@
-//! Warnings about a job's operands and output.
+//! Problems with a job's operands and output. The spec's tolerance says which of them are errors.
 //!
 //! A search for unusual entries, such as NaN, takes a whole pass over a matrix. It therefore runs only if the final
 //! check of the output has found a sign of them.
@@ -120,7 +120,7 @@ pub fn asymmetry(name: &str, view: MatrixView, blobs: &dyn Blobs) -> Result<Opti
     Ok(None)
 }
 
-/// Returns the warnings about a product. `operands` are the matrices that it read, by name.
+/// Returns the problems of a product. `operands` are the matrices that it read, by name.
 ///
 /// # Errors
 /// If a blob cannot be read.
@@ -130,21 +130,27 @@ pub fn of_product(
     output: MatrixView,
     findings: Findings,
     blobs: &dyn Blobs,
-) -> Result<Vec<String>, Fault> {
+) -> Result<Vec<Fault>, Fault> {
     let dtype = dtype_name(product.dtype);
-    let mut warnings = Vec::new();
+    let mut problems = Vec::new();
     let fix = if product.dtype == Dtype::F32 { "set `dtype=f64`" } else { "rescale the operands" };
     // The check skips values that are huge or not finite. If the operands are all finite, overflow is to blame for any
     // non-finite output.
     if findings.is_incomplete {
         for (name, view) in operands {
-            warnings.extend(non_finite(name, *view, blobs)?.map(|fault| fault.detail));
+            problems.extend(non_finite(name, *view, blobs)?.map(Fault::from));
         }
-        let cause = if warnings.is_empty() { format!(" because {dtype} overflowed; {fix}") } else { String::new() };
-        warnings.extend(EntryStatistics::of(output, blobs)?.text("the output", output).map(|text| text + &cause));
+        if let Some(text) = EntryStatistics::of(output, blobs)?.text("the output", output) {
+            let problem = if problems.is_empty() {
+                Fault::new(FailureCode::Overflow, format!("{text} because {dtype} overflowed; {fix}"))
+            } else {
+                Fault::new(FailureCode::NonFinite, text)
+            };
+            problems.push(problem);
+        }
     }
     for (name, view) in operands {
-        warnings.extend(asymmetry(name, *view, blobs)?.map(|fault| fault.detail));
+        problems.extend(asymmetry(name, *view, blobs)?.map(Fault::from));
     }
     let largest = |view| EntryStatistics::of(view, blobs).map(|statistics| statistics.largest);
     let mut has_underflow = findings.has_underflow;
@@ -156,8 +162,8 @@ pub fn of_product(
         has_underflow |= a > 0.0 && b > 0.0 && a * b * product.alpha.abs().min(1.0) < f64::MIN_POSITIVE;
     }
     if has_underflow {
-        warnings
-            .push(format!("some rows of the output underflow {dtype}, and lost some or all of their digits; {fix}"));
+        let detail = format!("some rows of the output underflow {dtype}, and lost some or all of their digits; {fix}");
+        problems.push(Fault::new(FailureCode::Underflow, detail));
     }
     // Floats hold every integer up to this bound: 2^24 for f32, and 2^53 for f64.
     let exact_max = |dtype: Dtype| 2.0 / dtype.epsilon();
@@ -166,16 +172,17 @@ pub fn of_product(
         if largest(output)? >= exact_max(Dtype::F64)
             || largest(product.a)? * largest(product.b)? >= exact_max(Dtype::F64)
         {
-            warnings.push("the operands are integers, but their product exceeds 2^53 and may be rounded".into());
+            let detail = "the operands are integers, but their product exceeds 2^53 and may be rounded";
+            problems.push(Fault::new(FailureCode::InexactIntegers, detail));
         } else if largest(output)? >= exact_max(product.dtype) {
-            warnings
-                .push(format!("the operands are integers, but their product exceeds 2^24 and may be rounded; {fix}"));
+            let detail = format!("the operands are integers, but their product exceeds 2^24 and may be rounded; {fix}");
+            problems.push(Fault::new(FailureCode::InexactIntegers, detail));
         }
     }
-    Ok(warnings)
+    Ok(problems)
 }
 
-/// Returns the warnings about the Cholesky factor of `a`.
+/// Returns the problems of the Cholesky factor of `a`.
 ///
 /// # Errors
 /// If `a` cannot be read.
@@ -184,17 +191,18 @@ pub fn of_factor(
     dtype: Dtype,
     conditioning: Conditioning,
     blobs: &dyn Blobs,
-) -> Result<Vec<String>, Fault> {
-    let mut warnings = Vec::from_iter(asymmetry("A", a, blobs)?.map(|fault| fault.detail));
+) -> Result<Vec<Fault>, Fault> {
+    let mut problems = Vec::from_iter(asymmetry("A", a, blobs)?.map(Fault::from));
     // The accuracy is limited by the less precise of the input and the output.
     let precision = Dtype::of(a.number).map_or(dtype, |input| input.min(dtype));
     if conditioning.condition_min * precision.epsilon() > SOLVE_ERROR_MAX {
-        warnings.push(format!(
+        let detail = format!(
             "A is ill-conditioned for {}: its condition number is at least {:.1e}, even with its diagonal scaled to 1, \
              so solves with the factor may have few correct digits",
             dtype_name(precision),
             conditioning.condition_min
-        ));
+        );
+        problems.push(Fault::new(FailureCode::IllConditioned, detail));
     }
-    Ok(warnings)
+    Ok(problems)
 }

@@ -1,6 +1,7 @@
 //! The fields of a `blas` spec.
 
-use super::spec::{DTYPES, OPS, TILE_SIDE_MAX};
+use super::spec::{DOUBTS, DTYPES, OPS, TILE_SIDE_MAX};
+use crate::waivers;
 use alloc::vec;
 use forge_spec::fields::{Kind, Type, list, number, optional, required, with_default};
 use serde_json::json;
@@ -32,7 +33,8 @@ pub fn describe() -> Kind {
                 "Height and width of the tile that each shard computes. Chosen automatically by default. Affects the plan, never the result.",
             )
             .unit("entries"),
-            with_default("strict", Type::Boolean, false, "Treat warnings about the input files as errors."),
+            with_default("strict", Type::Boolean, false, "Treat warnings as errors."),
+            waivers::field(DOUBTS),
         ],
         variants: vec![],
         example: json!({"op": "gemm", "A": blob, "B": blob}),

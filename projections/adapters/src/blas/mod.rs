@@ -37,7 +37,7 @@ use forge_contract::adapter::{
 use forge_event::{Digest, FailureCode, Resources, ShardIndex};
 use forge_spec::canonical::{canonical, parse_checked};
 use forge_spec::encoding::{decode, encode};
-use forge_spec::faults::{Faults, FileFault};
+use forge_spec::faults::Faults;
 use forge_spec::json;
 use forge_spec::results::Document;
 use grid::Grid;
@@ -48,6 +48,10 @@ use serde_json::Value;
 use shape::Operands;
 use spec::{Op, Spec};
 use view::MatrixView;
+
+/// A matrix of up to this order is checked for symmetry at submission. For a larger one, that would delay the reply, so
+/// it is checked with the output, unless the job is `strict`.
+const SYMMETRY_AT_SUBMISSION_ORDER_MAX: u64 = 1024;
 
 /// The adapter for `blas` jobs.
 #[derive(Clone, Copy, Debug, Default)]
@@ -96,13 +100,19 @@ fn operands(spec: &Spec, blobs: &dyn Blobs) -> Result<Operands, Fault> {
     })
 }
 
-/// Returns the error for which a job with `strict` rejects an operand, if any: NaN or infinite entries, or a matrix
-/// that should be symmetric but is not.
-fn strict_fault(name: &str, view: MatrixView, blobs: &dyn Blobs) -> Result<Option<FileFault>, Fault> {
-    match caveats::non_finite(name, view, blobs)? {
-        None => caveats::asymmetry(name, view, blobs),
-        found => Ok(found),
+/// Returns the error for which an operand is rejected at submission, if any: NaN or infinite entries, or a matrix that
+/// should be symmetric but is not.
+fn refusal(spec: &Spec, name: &str, view: MatrixView, blobs: &dyn Blobs) -> Result<Option<SpecFault>, Fault> {
+    let tolerance = spec.tolerance();
+    let mut problem = None;
+    if tolerance.refuses(FailureCode::NonFinite) {
+        problem = caveats::non_finite(name, view, blobs)?;
     }
+    let is_due = spec.strict || view.shape()[1] <= SYMMETRY_AT_SUBMISSION_ORDER_MAX;
+    if problem.is_none() && is_due && tolerance.refuses(FailureCode::NotSymmetric) {
+        problem = caveats::asymmetry(name, view, blobs)?;
+    }
+    Ok(problem.and_then(|problem| tolerance.refusal(problem.at(&format!("/spec/{name}")))))
 }
 
 impl Adapter for Blas {
@@ -111,7 +121,7 @@ impl Adapter for Blas {
     }
 
     fn version(&self) -> u16 {
-        4
+        5
     }
 
     fn model(&self) -> ExecutionModel<'_> {
@@ -146,11 +156,11 @@ impl Adapter for Blas {
                 };
                 faults.add(pointer, fault.code, fault.detail, fix);
             }
-            if spec.strict {
-                for (name, view) in operands.used(&spec) {
-                    if let Some(fault) = strict_fault(name, view, blobs).unwrap_or_else(|fault| Some(fault.into())) {
-                        faults.add_file(&format!("/spec/{name}"), fault);
-                    }
+            for (name, view) in operands.used(&spec) {
+                match refusal(&spec, name, view, blobs) {
+                    Ok(None) => {}
+                    Ok(Some(fault)) => faults.push(fault),
+                    Err(fault) => faults.add_file(&format!("/spec/{name}"), fault.into()),
                 }
             }
         }
@@ -221,6 +231,7 @@ impl Adapter for Blas {
             FailureCode::PivotOutOfRange => {
                 "set `strict=true` to locate NaN and infinite values in A; if there are none, rescale A"
             }
+            FailureCode::NotSymmetric => "symmetrize the matrix with (a + a.T) / 2",
             _ => adapter::DEFAULT_ADVICE,
         }
     }
@@ -289,7 +300,7 @@ impl Reducer for Blas {
         let shape = spec.op.shape(operands.product(&spec).shape());
         let view = |(blob, _): (Digest, u64)| MatrixView::new(blob, &Header::c_order(dtype, &shape));
         let last = past.stages.last().expect("a job that is reduced has a stage");
-        let (output, warnings) = match Stage::decode(last.plan) {
+        let (output, problems) = match Stage::decode(last.plan) {
             Stage::Product(grid) => {
                 let output = assemble::product(&grid, assemble::tiles_of(last), &shape, blobs)?;
                 let findings = output::check(&grid, view(output), blobs)?;
@@ -301,6 +312,8 @@ impl Reducer for Blas {
                 (output, caveats::of_factor(factor_stage.a, dtype, conditioning, blobs)?)
             }
         };
+        let tolerance = spec.tolerance();
+        let warnings = problems.into_iter().map(|problem| tolerance.judge(problem)).collect::<Result<_, _>>()?;
         Ok(BlasResult { op: spec.op, dtype, shape, output: output.into(), warnings }.encode())
     }
 

@@ -2,6 +2,7 @@
 
 use super::fields::describe;
 use crate::npy::Dtype;
+use crate::waivers::{Doubts, Tolerance};
 use alloc::format;
 use alloc::vec::Vec;
 use forge_event::{Digest, FailureCode};
@@ -11,6 +12,8 @@ use serde_json::Value;
 
 /// Maximum tile height or width, in entries.
 pub const TILE_SIDE_MAX: u64 = 1 << 32;
+/// The problems that fail a job unless it waives them.
+pub const DOUBTS: Doubts = &["inexact_integers", "not_symmetric", "overflow", "underflow"];
 
 pub(super) const OPS: [&str; 5] = ["gemm", "syrk", "gemv", "gemm_batched", "cholesky"];
 pub(super) const DTYPES: [&str; 2] = ["f32", "f64"];
@@ -61,14 +64,24 @@ pub struct Spec {
     /// Tile height and width.
     pub tile: Option<[u64; 2]>,
     pub strict: bool,
+    /// The doubts about the input that the job accepts as warnings, sorted by name.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub waive: Vec<FailureCode>,
 }
 
 impl Spec {
     /// Validates a client's spec.
     pub fn read(value: &Value, faults: &mut Faults) -> Option<Spec> {
-        let spec: Spec = describe().read(value, faults)?;
+        let mut spec: Spec = describe().read(value, faults)?;
         spec.check_operands(faults);
+        spec.waive.sort_unstable_by_key(|code| code.name());
+        spec.waive.dedup();
         Some(Spec { beta: Some(spec.beta()), ..spec })
+    }
+
+    /// Returns which problems with the input this job accepts.
+    pub fn tolerance(&self) -> Tolerance<'_> {
+        Tolerance { doubts: DOUBTS, is_strict: self.strict, waived: &self.waive }
     }
 
     /// Returns the multiplier of C. It defaults to 1 if there is a C, which would otherwise be silently ignored.

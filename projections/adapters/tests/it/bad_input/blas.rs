@@ -104,8 +104,8 @@ fn arrays(cases: &mut Cases, good: &Value) {
     let nan = cases.keep(&nan);
     let lopsided = cases.keep(&lopsided);
     cases.of(KIND, &strict).fields("warnings of a strict job", [("/B", nan, "", "non_finite")]);
-    let factor = json!({"op": "cholesky", "A": good["A"], "strict": true});
-    cases.of(KIND, &factor).fields("warnings of a strict job", [("/A", lopsided, "", "not_symmetric")]);
+    let factor = json!({"op": "cholesky", "A": good["A"]});
+    cases.of(KIND, &factor).fields("an asymmetric matrix", [("/A", lopsided, "", "not_symmetric")]);
     let missing: String = format!("{}", Digest::of(b"not uploaded"));
     cases.of(KIND, good).fields("missing blob", [("/B", json!(missing), "", "blob_missing")]);
     let fortran = cases.keep(&file("'<f8'", "True", "(1, 2, 2)", 32));

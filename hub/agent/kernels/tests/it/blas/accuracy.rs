@@ -1,8 +1,11 @@
-//! Long sums against closed forms, and the warnings where a result cannot be trusted.
+//! Long sums against closed forms, and the errors and warnings where a result cannot be trusted.
 
 use super::{Real, SplitMix64, definite, npy, numbers, stored, test_job};
+use forge_adapters::blas::Blas;
 use forge_adapters::blas::result::BlasResult;
 use forge_conformance::MemoryBlobs;
+use forge_contract::adapter::Adapter;
+use forge_event::FailureCode;
 use serde_json::{Value, json};
 
 fn run(spec: Value, blobs: &MemoryBlobs) -> BlasResult {
@@ -49,6 +52,19 @@ fn assert_warnings(spec: Value, blobs: &MemoryBlobs, expected: &[&str]) {
     assert!(agree, "{found:?}");
 }
 
+/// Asserts that a job is refused with `code`, and that it runs with the warning `expected` once it waives that code.
+#[track_caller]
+fn assert_doubt(mut spec: Value, blobs: &MemoryBlobs, code: FailureCode, expected: &str) {
+    let checked = Blas.check_spec(&spec, None).expect("valid spec").spec;
+    let (found, message) = match Blas.check_inputs(&checked, blobs) {
+        Ok(()) => test_job(spec.clone(), blobs).job(None, false).expect_err("the job fails"),
+        Err(faults) => (faults[0].code, faults[0].fix.clone().unwrap_or_default()),
+    };
+    assert!(found == code && message.ends_with(&format!("add `waive={code}`")), "{found}: {message}");
+    spec["waive"] = json!([code]);
+    assert_warnings(spec, blobs, &[expected]);
+}
+
 #[test]
 fn non_finite_inputs_are_located() {
     let blobs = &MemoryBlobs::default();
@@ -59,14 +75,14 @@ fn non_finite_inputs_are_located() {
 }
 
 #[test]
-fn overflow_and_underflow_are_reported() {
+fn overflow_and_underflow_are_refused() {
     let blobs = &MemoryBlobs::default();
     let single = |x: f32| json!({"op": "syrk", "A": npy(blobs, &[1, 2], &[x, x])});
     let double = |x: f64| json!({"op": "syrk", "A": npy(blobs, &[1, 2], &[x, x])});
-    assert_warnings(single(1e20), blobs, &["f32 overflowed; set `dtype=f64`"]);
-    assert_warnings(double(1e160), blobs, &["f64 overflowed"]);
+    assert_doubt(single(1e20), blobs, FailureCode::Overflow, "f32 overflowed; set `dtype=f64`");
+    assert_doubt(double(1e160), blobs, FailureCode::Overflow, "f64 overflowed");
     for spec in [single(1e-21), single(1e-30), double(1e-158), double(1e-200)] {
-        assert_warnings(spec, blobs, &["underflow"]);
+        assert_doubt(spec, blobs, FailureCode::Underflow, "underflow");
     }
     for spec in [single(1e19), single(1e-18), single(0.0), double(1e153), double(1e-153), double(0.0)] {
         assert_warnings(spec, blobs, &[]);
@@ -78,24 +94,34 @@ fn overflow_and_underflow_are_reported() {
 }
 
 #[test]
-fn inexact_integer_products_are_reported() {
+fn inexact_integer_products_are_refused() {
     let blobs = &MemoryBlobs::default();
     let square = |x: i64, dtype: &str| json!({"op": "syrk", "dtype": dtype, "A": stored(blobs, "<i8", "False", "(1, 1)", &x.to_le_bytes())});
-    assert_warnings(square(100_000_001, "f64"), blobs, &["2^53"]);
+    assert_doubt(square(100_000_001, "f64"), blobs, FailureCode::InexactIntegers, "2^53");
     assert_warnings(square(90_000_001, "f64"), blobs, &[]);
-    assert_warnings(square(4097, "f32"), blobs, &["2^24"]);
+    assert_doubt(square(4097, "f32"), blobs, FailureCode::InexactIntegers, "2^24");
     assert_warnings(square(4095, "f32"), blobs, &[]);
 }
 
 #[test]
-fn asymmetry_beyond_the_precision_of_the_file_is_reported() {
+fn asymmetry_beyond_the_precision_of_the_file_is_refused() {
     let blobs = &MemoryBlobs::default();
     let mut a = definite::<f32>(&mut SplitMix64(2), 8);
     a[2 * 8 + 5] += 1e-5;
     assert_warnings(json!({"op": "cholesky", "A": npy(blobs, &[8, 8], &a)}), blobs, &[]);
     let a = npy(blobs, &[8, 8], &a.into_iter().map(f64::from).collect::<Vec<_>>());
-    assert_warnings(json!({"op": "cholesky", "A": a}), blobs, &["A is not symmetric: A[5, 2] is"]);
-    assert_warnings(json!({"op": "syrk", "A": a, "C": a}), blobs, &["C is not symmetric"]);
+    assert_doubt(json!({"op": "cholesky", "A": a}), blobs, FailureCode::NotSymmetric, "A is not symmetric: A[5, 2] is");
+    assert_doubt(json!({"op": "syrk", "A": a, "C": a}), blobs, FailureCode::NotSymmetric, "C is not symmetric");
+}
+
+#[test]
+fn asymmetry_of_a_large_matrix_fails_the_job_after_submission() {
+    let blobs = &MemoryBlobs::default();
+    let mut c = vec![0f32; 1025 * 1025];
+    c[1024] = 1.0;
+    let spec = json!({"op": "syrk", "A": npy(blobs, &[1025, 1], &[1f32; 1025]), "C": npy(blobs, &[1025, 1025], &c)});
+    let (code, detail) = test_job(spec, blobs).job(None, false).expect_err("the job fails");
+    assert!(code == FailureCode::NotSymmetric && detail.contains("C[1024, 0]"), "{code}: {detail}");
 }
 
 #[test]

@@ -227,7 +227,8 @@ fn honest<T: Real>(rng: &mut SplitMix64) {
     let b = data([k, n]);
     let c = data([m, n]);
     let mut scalar = || [0.0, 1.0, 0.3, -0.9, 1e-300, 1e30][rng.next() as usize % 6];
-    let product = json!({"alpha": scalar(), "beta": scalar(), "A": a, "B": b, "C": c});
+    let product = json!({"alpha": scalar(), "beta": scalar(), "A": a, "B": b, "C": c,
+        "waive": ["overflow", "underflow"]});
 
     // A Gaussian kernel, whose entries underflow away from the diagonal, with rows and columns of very different scale.
     let scales: Vec<f64> = (0..n).map(|_| (rng.signed::<f64>() * exponent_max * 0.49).exp2()).collect();

@@ -58,10 +58,11 @@ fn syrk_in<T: Real>() {
         c[col * n + row] = c[row * n + col];
     }
     let expected = gemm([n, k, n], &a, &at, 1.5, -2.0, &c);
-    let spec = json!({"op": "syrk", "dtype": word::<T>(), "alpha": 1.5, "beta": -2, "A": npy(blobs, &[19, 11], &a), "C": given});
+    let spec = json!({"op": "syrk", "dtype": word::<T>(), "alpha": 1.5, "beta": -2, "A": npy(blobs, &[19, 11], &a), "C": given,
+        "waive": ["not_symmetric"]});
     every_tile(spec, &tiles(), blobs, &expected);
     let spec = json!({"op": "syrk", "dtype": word::<T>(), "transA": true, "alpha": 1.5, "beta": -2,
-        "A": npy(blobs, &[11, 19], &at), "C": given});
+        "A": npy(blobs, &[11, 19], &at), "C": given, "waive": ["not_symmetric"]});
     every_tile(spec, &tiles()[2..4], blobs, &expected);
 }
 
@@ -117,7 +118,8 @@ fn cholesky_in<T: Real>() {
     let expected = cholesky(n, &a);
     // Entries above the diagonal must be ignored.
     (0..n).for_each(|i| a[i * n + i + 1..(i + 1) * n].fill(T::from_f64(f64::NAN)));
-    let spec = json!({"op": "cholesky", "dtype": word::<T>(), "A": npy(blobs, &[41, 41], &a)});
+    let spec =
+        json!({"op": "cholesky", "dtype": word::<T>(), "A": npy(blobs, &[41, 41], &a), "waive": ["not_symmetric"]});
     let tiles =
         [json!(null), json!([1, 1]), json!([5, 5]), json!([7, 7]), json!([16, 16]), json!([40, 40]), json!([99, 99])];
     every_tile(spec, &tiles, blobs, &expected);
@@ -174,7 +176,8 @@ fn arrays_in_fortran_order_are_read() {
     let mut a = definite::<f64>(rng, 9);
     let expected = cholesky(9, &a);
     (0..9).for_each(|i| a[i * 9 + i + 1..(i + 1) * 9].fill(0.0));
-    every_tile(json!({"op": "cholesky", "A": fortran(9, 9, &a)}), &[json!(null), json!([4, 4])], blobs, &expected);
+    let spec = json!({"op": "cholesky", "A": fortran(9, 9, &a), "waive": ["not_symmetric"]});
+    every_tile(spec, &[json!(null), json!([4, 4])], blobs, &expected);
 }
 
 #[test]

@@ -45,7 +45,12 @@ fn spec<T: Real>(row: &Value, blobs: &MemoryBlobs) -> Value {
             spec["B"] = keep(1, &[k, n]);
             spec["C"] = keep(2, &[m, n]);
         }
-        ("syrk", [m, k, _]) => (spec["A"], spec["C"]) = (keep(0, &[m, k]), keep(2, &[m, m])),
+        ("syrk", [m, k, _]) => {
+            spec["A"] = keep(0, &[m, k]);
+            // The Python script mirrors the lower triangle of this matrix.
+            spec["C"] = keep(2, &[m, m]);
+            spec["waive"] = json!(["not_symmetric"]);
+        }
         ("gemv", [m, k, n]) => {
             // The Python script takes each vector from the first column of a matrix.
             let column = |at: u64, rows: u64| {
