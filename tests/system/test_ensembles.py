@@ -115,7 +115,7 @@ def test_latitudes_that_repeat_are_applied_and_those_that_move_are_refused(hub: 
     latitudes = ensemble["lat"].broadcast_like(ensemble[0]).variable.copy()
     wrf = ensemble.drop_vars(["lat", "lon"]).assign_coords(XLAT=latitudes).rename(lat="y", lon="x")
     with pytest.warns(match="irregular"):
-        result = hub.kinds.climate_pca(wrf, modes=2).result()
+        result = hub.kinds.climate_pca(wrf, modes=2, weights="sqrt_cos_lat").result()
     np.testing.assert_allclose(result["eigenvalue"], leading(weighted(ensemble - ensemble.mean(["member", "time"]))))
     with pytest.raises(ForgeError, match="latitudes differ between samples"):
         hub.kinds.climate_pca(wrf.assign_coords(XLAT=wrf["XLAT"] + wrf["time"].dt.month), modes=2).result()

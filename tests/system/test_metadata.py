@@ -213,7 +213,9 @@ def test_tables_apply_time_zones_and_categoricals_and_report_extra_columns(hub: 
 def test_disagreements_between_arguments_are_reported(hub: LocalClient) -> None:
     dated = ARRAY.assign_coords(time=DAYS)
     members = [dated.rename("uas").assign_coords(run="a"), (2 * dated).rename("vas").assign_coords(run="b")]
-    modes, said = recorded(KINDS["climate_pca"](hub, members).result)
+    with pytest.raises(ForgeError, match="waive=variable_differs"):
+        KINDS["climate_pca"](hub, members).result()
+    modes, said = recorded(hub.kinds.climate_pca(members, modes=1, weights="none", waive=["variable_differs"]).result)
     assert "the variable is `vas`, not `uas`" in said
     assert modes.attrs["input_1_name"] == "vas"
     assert list(modes["pc"]["run"]) == list("aaabbb")
@@ -279,7 +281,7 @@ def test_attributes_of_unusable_types_are_named(hub: LocalClient, tmp_path: Path
         for owner in (file, file["o3"], file["site"]):
             owner.setncattr("span", pair)
         file["o3"].setncattr("missing_value", "9")
-    _, said = recorded(KINDS["climate_pca"](hub, path).result)
+    _, said = recorded(hub.kinds.climate_pca(path, modes=1, weights="none", waive=["undeclared_fill_value"]).result)
     assert "unsupported type or shape: `input:span`, `:span`, `site:span`" in said
     assert "ignored attribute `missing_value` of `o3`" in said
 
@@ -313,5 +315,6 @@ def test_grid_that_moves_is_reported(hub: LocalClient, tmp_path: Path, format: s
     latitudes = [[10.0, 20, 30], [10, 20, 30 + drift], [10, 20, 30]]
     field = ARRAY.assign_coords(time=DAYS, lat=(ARRAY.dims, latitudes))
     field.rename("o3").to_netcdf(tmp_path / "field.nc", format=format)
-    _, said = recorded(hub.kinds.climate_pca(tmp_path / "field.nc", modes=1, weights="none").result)
+    job = hub.kinds.climate_pca(tmp_path / "field.nc", modes=1, weights="none", waive=["moving_grid"])
+    _, said = recorded(job.result)
     assert ("`lat` differs between samples" in said) == bool(drift)

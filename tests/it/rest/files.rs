@@ -95,7 +95,7 @@ async fn every_file_of_a_long_output_list_is_kept() {
     }
     let members: Vec<&String> = members.iter().cycle().take(512).collect();
     let spec = json!({"members": members, "layout": "npy", "weights": "none", "modes": 7, "mask": "nan",
-        "outputs": ["eofs", "reconstruction"]});
+        "outputs": ["eofs", "reconstruction"], "waive": ["repeated_samples"]});
     let document = Job::submit(&client, json!({"kind": "climate_pca", "spec": spec})).await.result(&client).await;
     let document: Value = serde_json::from_slice(&document).expect("JSON");
     let files = document["reconstruction"].as_array().expect("a list");

@@ -34,8 +34,9 @@ async fn arrays_that_need_converting_can_be_planned() {
     let client = cluster.client();
     let integers = upload(&client, Number::BigI16, false, &[2, 2], |at| at as u8).await;
     let fortran = upload(&client, Number::BigI16, true, &[3, 2], |at| (at * at) as u8).await;
+    let other = upload(&client, Number::BigI16, true, &[3, 2], |at| at as u8).await;
     let product = json!({"kind": "blas", "spec": {"op": "gemm", "dtype": "f64", "A": integers, "B": integers}});
-    for mut job in [product, pca(vec![fortran; 2])] {
+    for mut job in [product, pca(vec![fortran, other])] {
         job["expect_plan"] = client.post("/v1/plans", job.clone()).await.is(200).text("digest").into();
         Job::submit(&client, job).await.result(&client).await;
     }

@@ -1,12 +1,11 @@
 //! Interprets the NetCDF attributes that affect a variable's values: `_Unsigned`, packing, fill values and valid range.
 //!
 //! Source: NetCDF Users Guide, "Attribute Conventions". Where it is ambiguous, we follow netCDF4-python.
-//! The exceptions are the default fill values of bytes and of `_Unsigned` variables, which the known limits describe.
 
 use super::netcdf::{AttributeValue, Variable};
+use super::problem::Problem;
 use crate::number::Number;
 use alloc::format;
-use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::FailureCode;
 use forge_spec::faults::{FileFault, excerpt};
@@ -28,6 +27,9 @@ pub struct Decoding {
     pub missing: Vec<f64>,
     /// Stored values outside this range are missing.
     pub valid: Option<(f64, f64)>,
+    /// For a variable of bytes without `_FillValue`, the byte that NetCDF stores where nothing was written. That byte
+    /// counts as data, because all 256 values are commonly in use.
+    pub unwritten_byte: Option<u8>,
 }
 
 /// How a packed NetCDF variable is unpacked: its `scale_factor` and `add_offset`, and whether each is applied in single
@@ -43,7 +45,7 @@ pub struct Packing {
 impl Decoding {
     /// Returns a decoding that leaves the stored values unchanged: no scaling, no fill values and no valid range.
     pub fn plain(number: Number) -> Decoding {
-        Decoding { number, packing: None, missing: Vec::new(), valid: None }
+        Decoding { number, packing: None, missing: Vec::new(), valid: None, unwritten_byte: None }
     }
 
     /// Whether every decoded value is exact in single precision.
@@ -85,11 +87,11 @@ impl Decoding {
         }
     }
 
-    /// Reads the attributes of a variable. Also returns one message per ignored attribute.
+    /// Reads the attributes of a variable. Also returns one problem per ignored attribute.
     ///
     /// # Errors
     /// Fails if the variable is not numeric or its packing attributes are invalid.
-    pub fn of(variable: &Variable) -> Result<(Decoding, Vec<String>), FileFault> {
+    pub fn of(variable: &Variable) -> Result<(Decoding, Vec<Problem>), FileFault> {
         let name = excerpt(&variable.name);
         let Some(number) = variable.kind else {
             return Err(FileFault::new(
@@ -116,17 +118,34 @@ impl Decoding {
         let stored = Stored { variable, number, unsigned: unsigned.is_some() };
         let mut warnings = Vec::new();
         for attribute in ["_FillValue", "missing_value"] {
-            if matches!(variable.attribute(attribute), Some(AttributeValue::Text(_) | AttributeValue::UserDefined)) {
-                warnings.push(format!("ignored attribute `{attribute}` of `{name}`: expected a number"));
+            let may_name_a_value = match variable.attribute(attribute) {
+                // A text such as "none" names no value, whereas "-999" does.
+                Some(AttributeValue::Text(text)) => text.contains(|c: char| c.is_ascii_digit()),
+                Some(AttributeValue::UserDefined) => true,
+                _ => continue,
+            };
+            let text = format!("ignored attribute `{attribute}` of `{name}`: expected a number");
+            if may_name_a_value {
+                warnings.push(Problem::doubt(FailureCode::UndeclaredFillValue, text));
+            } else {
+                warnings.push(Problem::warning(text));
             }
         }
         let mut valid = stored.valid_range(&mut warnings);
         // Some versions of NEMO write a minimum above the maximum, which would mask every value.
         if valid.take_if(|(low, high)| *low > *high).is_some() {
-            warnings.push(format!("ignored the valid range of `{name}`, whose minimum exceeds its maximum"));
+            let text = format!("ignored the valid range of `{name}`, whose minimum exceeds its maximum");
+            warnings.push(Problem::warning(text));
         }
         let packing = packing(variable, number)?;
-        Ok((Decoding { number: unsigned.unwrap_or(number), packing, missing: stored.missing(), valid }, warnings))
+        let unwritten_byte = match number {
+            _ if variable.attribute("_FillValue").is_some() => None,
+            Number::BigI8 => Some((-127i8).cast_unsigned()),
+            Number::BigU8 => Some(255),
+            _ => None,
+        };
+        let number = unsigned.unwrap_or(number);
+        Ok((Decoding { number, packing, missing: stored.missing(), valid, unwritten_byte }, warnings))
     }
 }
 
@@ -164,14 +183,12 @@ impl Stored<'_> {
             Some(AttributeValue::Numbers(_, numbers)) if !numbers.is_empty() => Some(numbers.as_slice()),
             _ => None,
         };
+        // The NetCDF library ignores `_Unsigned`, so such a variable has the default fill value of its signed type.
         let default = match self.number {
-            // With `_Unsigned`, there is no default fill value, because its bit pattern is a valid unsigned number.
-            _ if self.unsigned => None,
-            Number::BigI8 => Some(-127.0),
+            Number::BigI8 | Number::BigU8 => None,
             Number::BigI16 => Some(-32767.0),
             Number::BigI32 => Some(-2147483647.0),
             Number::BigI64 => Some(-9223372036854775806.0),
-            Number::BigU8 => Some(255.0),
             Number::BigU16 => Some(65535.0),
             Number::BigU32 => Some(4294967295.0),
             Number::BigU64 => Some(18446744073709551614.0),
@@ -190,7 +207,7 @@ impl Stored<'_> {
     }
 
     /// Returns `valid_range`, falling back to `valid_min` and `valid_max`.
-    fn valid_range(&self, warnings: &mut Vec<String>) -> Option<(f64, f64)> {
+    fn valid_range(&self, warnings: &mut Vec<Problem>) -> Option<(f64, f64)> {
         let mut limits = |name: &str, count: usize| -> Option<Vec<f64>> {
             let found = self.variable.attribute(name)?;
             let numbers = match found {
@@ -206,11 +223,11 @@ impl Stored<'_> {
             let exact: Option<Vec<f64>> = numbers.iter().map(stored_exactly).collect();
             let usable = exact.filter(|exact| exact.len() == count);
             if usable.is_none() {
-                warnings.push(format!(
+                warnings.push(Problem::warning(format!(
                     "ignored attribute `{name}` of `{}`: expected {} of the variable's type",
                     excerpt(&self.variable.name),
                     counted(count as u64, "value")
-                ));
+                )));
             }
             usable
         };

@@ -4,6 +4,7 @@
 use super::calendar::Times;
 use super::grid::{Coordinate, Grid, ROUNDING_DEGREES};
 use super::members::{Members, field_fault};
+use super::problem::{self, Problem};
 use super::source::{Contents, SAMPLES_MAX};
 use super::spec::{Center, Latitude, MEMBERS_MAX, MODES_DEFAULT, Output, Spec, Weights};
 use super::stage::Size;
@@ -20,7 +21,7 @@ use serde::{Deserialize, Serialize};
 /// Maximum total number of means and trend slopes that a job may compute: the number of grid points times the number of
 /// means and trends at each point.
 pub const MEANS_MAX: u64 = 1 << 29;
-/// Maximum number of different warnings about individual files.
+/// Maximum number of different problems of individual files, besides the first with each code.
 const FILE_WARNINGS_MAX: usize = 16;
 
 /// The range of samples that belongs to one member (an input file, or one ensemble member within a file). `scale` and
@@ -66,7 +67,7 @@ impl Catalog {
     /// Builds the catalog from the first file's grid, the contents of each file, and any cell areas.
     ///
     /// # Errors
-    /// If the members do not suit the spec or exceed a limit, or if there is a warning and the spec is `strict`.
+    /// If the members do not suit the spec or exceed a limit, or have a problem that the spec does not tolerate.
     pub fn new(
         spec: &Spec,
         members: &Members,
@@ -91,10 +92,10 @@ impl Catalog {
         memory::reserve(blobs, held_bytes + memory::members_bytes(members) + memory::catalog_bytes(samples, points))
             .map_err(|fault| FileFault::from(fault).at(members.pointer()))?;
         let (spans, mut warnings) = spans(members, files);
-        let times = timeline::join(members, files, &mut warnings);
+        let times = timeline::join(spec, members, files, &mut warnings);
         let (groups, group_count) = timeline::groups(spec, members, files, &mut warnings)?;
         let size = size(spec, members, &spans, points, group_count)?;
-        let trend_times = timeline::trend_times(size, members, files, &spans, &groups, &mut warnings)?;
+        let trend_times = timeline::trend_times(spec, size, members, files, &spans, &groups, &mut warnings)?;
         // If each member is centred on its own mean, each loses `ddof` degrees of freedom.
         let lost_degrees = spec.ddof * if spec.center == Center::Member { spans.len() as u64 } else { 1 };
         if lost_degrees >= samples {
@@ -117,11 +118,7 @@ impl Catalog {
         };
         let order = grid.order(false);
         grid.latitude = given_latitudes.or(grid.latitude);
-        if spec.strict
-            && let Some(warning) = warnings.first()
-        {
-            return Err(strict_fault(members, warning));
-        }
+        let warnings = problem::judge(spec, members, warnings)?;
         let resolution = spans.iter().map(|span| files[span.file].resolution * span.scale).fold(0.0, f64::max);
         let divisor = samples - lost_degrees;
         let units = files[0].units.clone();
@@ -165,11 +162,6 @@ impl Catalog {
     }
 }
 
-/// Builds the error that a warning becomes under `strict`.
-pub fn strict_fault(members: &Members, warning: &str) -> SpecFault {
-    field_fault(members.pointer(), FailureCode::StrictWarning, warning, "correct the files, or set `strict=false`")
-}
-
 /// Checks that the files' latitudes can give each grid point one weight.
 fn check_fixed_latitudes(members: &Members, files: &[Contents]) -> Result<(), SpecFault> {
     let Some(index) = files.iter().position(|file| file.has_moving_latitudes) else { return Ok(()) };
@@ -179,12 +171,12 @@ fn check_fixed_latitudes(members: &Members, files: &[Contents]) -> Result<(), Sp
 }
 
 /// Compares each input file with the first. Returns the range of samples and the unit conversion of each member (a
-/// file, or one ensemble member within a file), and the warnings about individual files.
-fn spans(members: &Members, files: &[Contents]) -> (Vec<Span>, Vec<String>) {
+/// file, or one ensemble member within a file), and the problems of individual files.
+fn spans(members: &Members, files: &[Contents]) -> (Vec<Span>, Vec<Problem>) {
     let reference = &files[0];
     let mut seen_blobs = BTreeSet::new();
     // Each warning, the first file that it applies to, and the number of further ones.
-    let mut distinct_warnings: Vec<(String, usize, u64)> = Vec::new();
+    let mut distinct_warnings: Vec<(Problem, usize, u64)> = Vec::new();
     let mut spans = Vec::with_capacity(files.len());
     let mut first = 0;
     for (index, file) in files.iter().enumerate() {
@@ -195,26 +187,32 @@ fn spans(members: &Members, files: &[Contents]) -> (Vec<Span>, Vec<String>) {
         match conversion {
             // A scale of 1 and an offset of 0 mean that the units are the same.
             Some((1.0, 0.0)) => {}
-            Some(_) => warnings.push(format!("converted from the units `{from}` to `{to}`")),
+            Some(_) => warnings.push(Problem::warning(format!("converted from the units `{from}` to `{to}`"))),
             None => {
-                warnings.push(format!("the units `{from}` differ from the first file's `{to}`, and were not converted"))
+                let text = format!("the units `{from}` differ from the first file's `{to}`, and were not converted");
+                warnings.push(Problem::doubt(FailureCode::UnitsDiffer, text));
             }
         }
         if file.variable != reference.variable {
-            warnings.push(format!("the variable is `{}`, not `{}`", file.variable, reference.variable));
+            let text = format!("the variable is `{}`, not `{}`", file.variable, reference.variable);
+            warnings.push(Problem::doubt(FailureCode::VariableDiffers, text));
         }
         if let (Some(level), Some(expected)) = (file.level, reference.level)
             && (level - expected).abs() > 1e-6 * expected.abs()
         {
-            warnings.push(format!("the level is {level:?}, not {expected:?} as in the first file"));
+            let text = format!("the level is {level:?}, not {expected:?} as in the first file");
+            warnings.push(Problem::doubt(FailureCode::LevelDiffers, text));
         }
         if !seen_blobs.insert(members.files[index].0) {
-            warnings.push("an identical file is listed earlier, so its samples count again".into());
+            let text = "an identical file is listed earlier, so its samples count again";
+            warnings.push(Problem::doubt(FailureCode::RepeatedSamples, text));
         }
         for warning in warnings {
             if let Some((.., more)) = distinct_warnings.iter_mut().find(|(known, ..)| *known == warning) {
                 *more += 1;
-            } else if distinct_warnings.len() < FILE_WARNINGS_MAX {
+            } else if distinct_warnings.len() < FILE_WARNINGS_MAX
+                || distinct_warnings.iter().all(|(known, ..)| known.code != warning.code)
+            {
                 distinct_warnings.push((warning, index, 0));
             }
         }
@@ -224,9 +222,9 @@ fn spans(members: &Members, files: &[Contents]) -> (Vec<Span>, Vec<String>) {
             first += file.steps();
         }
     }
-    let warnings = distinct_warnings.into_iter().map(|(warning, index, more)| match more {
-        0 => format!("{}: {warning}", members.name(index)),
-        _ => format!("{} and {more} more: {warning}", members.name(index)),
+    let warnings = distinct_warnings.into_iter().map(|(Problem { code, text }, index, more)| match more {
+        0 => Problem { code, text: format!("{}: {text}", members.name(index)) },
+        _ => Problem { code, text: format!("{} and {more} more: {text}", members.name(index)) },
     });
     (spans, warnings.collect())
 }
@@ -303,7 +301,7 @@ fn weights(
     grid: &Grid,
     latitude: Option<&Coordinate>,
     is_netcdf: bool,
-    warnings: &mut Vec<String>,
+    warnings: &mut Vec<Problem>,
 ) -> Result<Vec<f64>, SpecFault> {
     if spec.weights == Some(Weights::None) {
         return Ok(vec![1.0; grid.points() as usize]);
@@ -314,7 +312,7 @@ fn weights(
             return Err(field_fault("/spec/lat", FailureCode::NoLatitude, "the files have no latitudes", fix));
         }
         if is_netcdf {
-            warnings.push(format!("no area weighting without latitudes; {fix}"));
+            warnings.push(Problem::warning(format!("no area weighting without latitudes; {fix}")));
         }
         return Ok(vec![1.0; grid.points() as usize]);
     };
@@ -332,8 +330,12 @@ fn weights(
     }
     if !grid.is_regular() {
         let fix = "provide them as in `area=@areacello.nc`";
-        warnings
-            .push(format!("the grid is irregular, so the cosine of latitude may not reflect its cell areas; {fix}"));
+        let text = format!("the grid is irregular, so the cosine of latitude may not reflect its cell areas; {fix}");
+        if spec.weights.is_some() {
+            warnings.push(Problem::warning(text));
+        } else {
+            warnings.push(Problem::doubt(FailureCode::IrregularGrid, format!("{text}, or choose `weights`")));
+        }
     }
     let weight = |degrees: &f64| {
         let cos = core_math::cos(degrees.to_radians()).clamp(0.0, 1.0);

@@ -1,6 +1,7 @@
 //! Field descriptions for `climate_pca` specs.
 
-use super::spec::{MEMBERS_MAX, MODES_MAX};
+use super::spec::{DOUBTS, MEMBERS_MAX, MODES_MAX};
+use crate::waivers;
 use alloc::vec;
 use forge_spec::fields::{Kind, Type, list, optional, with_default};
 use serde_json::json;
@@ -103,6 +104,7 @@ pub fn describe() -> Kind {
                 "Outputs to write. `netcdf` is one file with the eigenvalues, EOFs, PCs and their coordinates.",
             ),
             with_default("strict", Type::Boolean, false, "Treat warnings as errors."),
+            waivers::field(DOUBTS),
         ],
         variants: vec![],
         example: json!({"members": ["blake3:6437b3ac38465133ffb63b75273a8db548c558465d79db03fd359c6cd5bd9d85"],

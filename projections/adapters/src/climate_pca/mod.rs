@@ -31,6 +31,7 @@ pub mod memory;
 mod modes;
 pub mod netcdf;
 pub mod plan;
+pub mod problem;
 pub mod result;
 mod sampling;
 pub mod solution;
@@ -106,7 +107,7 @@ const SANDBOX_FAULTS: [(FailureCode, &str); 4] = [
 const DATA_FAULTS: [(FailureCode, &str); 7] = [
     (FailureCode::AllMasked, "remove the samples that are entirely missing"),
     (FailureCode::InfiniteValue, "mark missing data with NaN, or set `mask=fill`"),
-    (FailureCode::MaskDiffers, "set `strict=false` to leave out the grid points with missing values"),
+    (FailureCode::MaskDiffers, "fill in the missing values"),
     (FailureCode::NotConverged, "request fewer modes"),
     (FailureCode::RankDeficient, "check that `var` varies in time, or request fewer modes"),
     (FailureCode::TooLarge, "split large files by time, or use a coarser grid or fewer samples"),
@@ -123,7 +124,7 @@ impl Adapter for ClimatePca {
     }
 
     fn version(&self) -> u16 {
-        7
+        8
     }
 
     fn model(&self) -> ExecutionModel<'_> {

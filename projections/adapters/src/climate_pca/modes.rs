@@ -1,8 +1,7 @@
 //! Checks the computed modes (principal components): that there are any, that they have converged, and that they are
 //! larger than the rounding noise of the input.
 
-use super::catalog::{Catalog, strict_fault};
-use super::members::{Members, job_fault};
+use super::catalog::Catalog;
 use super::solution::{NEGLIGIBLE, Solution};
 use super::spec::Spec;
 use alloc::format;
@@ -58,10 +57,5 @@ pub fn check(spec: &Spec, catalog: &Catalog, solution: Digest, blobs: &dyn Blobs
         let step = catalog.resolution;
         warnings.push(format!("from mode {mode} on, the variance may be due to the files' precision of {step:.1e}"));
     }
-    match warnings.first() {
-        Some(warning) if spec.strict => {
-            Err(job_fault(strict_fault(&Members::of(spec, blobs).map_err(job_fault)?, warning)))
-        }
-        _ => Ok(warnings),
-    }
+    warnings.into_iter().map(|text| spec.tolerance().judge(Fault::new(FailureCode::StrictWarning, text))).collect()
 }

@@ -197,10 +197,7 @@ pub fn check_mask(spec: &Spec, anomalies: &Anomalies<'_>, blobs: &dyn Blobs) -> 
         let detail = format!("no grid point is left: {cause}");
         return Err(Fault::new(FailureCode::AllMasked, detail));
     }
-    match warning {
-        Some(warning) if spec.strict => Err(Fault::new(FailureCode::MaskDiffers, warning)),
-        warning => Ok(warning),
-    }
+    warning.map(|text| spec.tolerance().judge(Fault::new(FailureCode::MaskDiffers, text))).transpose()
 }
 
 /// Estimates the cost of each shard.

@@ -6,6 +6,7 @@ use super::cf::{base_name, split_path};
 use super::grid::{Grid, TEXT_BYTES_MAX};
 use super::members::FILES_MAX;
 use super::netcdf::{Header, Variable};
+use super::problem::Problem;
 use super::spec::Layout;
 use super::time_axis::TimeAxis;
 use alloc::format;
@@ -49,7 +50,7 @@ pub struct Contents {
     /// The spacing of the values that the file can represent, or 0. Known after the conversion.
     pub resolution: f64,
     #[serde(deserialize_with = "at_most::<_, _, WARNINGS_MAX>")]
-    pub warnings: Vec<String>,
+    pub warnings: Vec<Problem>,
 }
 
 impl Contents {
@@ -65,13 +66,15 @@ impl Contents {
             && (1..=ENSEMBLE_MAX).contains(&self.members)
             && self.samples.is_multiple_of(self.members)
             && self.times.is_consistent([self.steps(), self.samples])
-            && self.warnings.iter().chain([&self.variable, &self.units]).all(|text| text.len() <= TEXT_BYTES_MAX)
+            && self.warnings.iter().all(Problem::is_consistent)
+            && self.variable.len().max(self.units.len()) <= TEXT_BYTES_MAX
     }
 
     /// Returns an upper bound on the memory that this description takes.
     pub fn memory_bytes(&self) -> u64 {
-        let texts: usize = self.warnings.iter().chain([&self.variable, &self.units]).map(|text| text.len() + 64).sum();
-        (3 * size_of::<Contents>() + texts) as u64 + 16 * self.samples + 256 * (self.members - 1)
+        let texts = self.warnings.iter().map(|problem| &problem.text).chain([&self.variable, &self.units]);
+        let text_bytes: usize = texts.map(|text| text.len() + 64).sum();
+        (3 * size_of::<Contents>() + text_bytes) as u64 + 16 * self.samples + 256 * (self.members - 1)
     }
 }
 
@@ -160,7 +163,7 @@ pub struct Source {
 
 impl Source {
     /// Completes the description with what is read only once for each file: the metadata for the NetCDF output, and a
-    /// warning if the grid's coordinates differ between samples.
+    /// problem if the grid's coordinates differ between samples.
     ///
     /// # Errors
     /// See [`Dataset::read`].
@@ -174,7 +177,8 @@ impl Source {
         }
         if let Some(name) = moving.first() {
             let effect = "all were given the positions of the first; regrid them to a fixed grid";
-            self.contents.warnings.push(format!("`{name}` differs between samples, but {effect}"));
+            let text = format!("`{name}` differs between samples, but {effect}");
+            self.contents.warnings.push(Problem::doubt(FailureCode::MovingGrid, text));
         }
         self.contents.has_moving_latitudes = self.grid.latitude.iter().any(|latitude| moving.contains(&latitude.name));
         Ok(())

@@ -1,6 +1,7 @@
 //! The spec of a `climate_pca` job.
 
 use super::fields::describe;
+use crate::waivers::{Doubts, Tolerance};
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -17,6 +18,20 @@ pub const MODES_MAX: u64 = 256;
 pub const MODES_DEFAULT: u64 = 10;
 /// Maximum length of a variable name.
 pub const NAME_BYTES_MAX: usize = 255;
+/// The problems that fail a job unless it waives them.
+pub const DOUBTS: Doubts = &[
+    "ambiguous_variable",
+    "assumed_times",
+    "irregular_grid",
+    "level_differs",
+    "moving_grid",
+    "repeated_meridian",
+    "repeated_samples",
+    "undeclared_fill_value",
+    "units_differ",
+    "unknown_dimension",
+    "variable_differs",
+];
 
 /// The format of the input files.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -108,6 +123,9 @@ pub struct Spec {
     pub outputs: Vec<Output>,
     /// Whether warnings are errors.
     pub strict: bool,
+    /// The doubts about the input that the job accepts as warnings, sorted by name.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub waive: Vec<FailureCode>,
 }
 
 /// The part of a spec that says what to read from a file.
@@ -119,6 +137,11 @@ pub struct Selection {
 }
 
 impl Spec {
+    /// Returns which problems with the input this job accepts.
+    pub fn tolerance(&self) -> Tolerance<'_> {
+        Tolerance { doubts: DOUBTS, is_strict: self.strict, waived: &self.waive }
+    }
+
     /// Returns whether the job requests this output.
     pub fn wants(&self, output: Output) -> bool {
         self.outputs.contains(&output)
@@ -180,6 +203,8 @@ impl Spec {
             }
         }
         spec.outputs.sort_unstable();
+        spec.waive.sort_unstable_by_key(|code| code.name());
+        spec.waive.dedup();
         Some(spec)
     }
 }

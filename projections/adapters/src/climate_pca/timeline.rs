@@ -3,6 +3,7 @@
 use super::calendar::Times;
 use super::catalog::Span;
 use super::members::{Members, field_fault};
+use super::problem::Problem;
 use super::source::Contents;
 use super::spec::{Center, Deseasonalize, Spec};
 use super::stage::Size;
@@ -17,29 +18,29 @@ use forge_spec::results::format::counted;
 
 /// Returns the dates of all samples, or `None` unless all files have dates in comparable calendars. Adds warnings about
 /// repeated times, backward steps and gaps.
-pub fn join(members: &Members, files: &[Contents], warnings: &mut Vec<String>) -> Option<Times> {
+pub fn join(spec: &Spec, members: &Members, files: &[Contents], warnings: &mut Vec<Problem>) -> Option<Times> {
     let calendar = files.iter().find_map(|file| file.times.dates())?.calendar;
     let mut seconds = Vec::new();
     for (index, file) in files.iter().enumerate() {
         let Some(times) = file.times.dates().filter(|times| times.calendar.is_comparable(calendar)) else {
             let name = members.name(index);
             let calendar = calendar.name();
-            warnings
-                .push(format!("{name} has no times in the `{calendar}` calendar, so the time axis was not checked"));
+            let text = format!("{name} has no times in the `{calendar}` calendar, so the time axis was not checked");
+            warnings.push(Problem::warning(text));
             return None;
         };
         seconds.extend(times.seconds.iter().cycle().take(file.samples as usize));
     }
-    warnings.extend(irregularities(members, files));
+    warnings.extend(irregularities(spec, members, files));
     Some(Times { calendar, seconds })
 }
 
-/// Returns warnings about repeated times, backward steps and gaps. The files' times must be comparable.
-fn irregularities(members: &Members, files: &[Contents]) -> Vec<String> {
+/// Returns the problems of repeated times, backward steps and gaps. The files' times must be comparable.
+fn irregularities(spec: &Spec, members: &Members, files: &[Contents]) -> Vec<Problem> {
     let mut times = Vec::new();
     // The index of the file that each time comes from, and the times with which a member starts.
     let mut file_of_sample = Vec::new();
-    let mut member_starts = Vec::new();
+    let mut member_starts: Vec<usize> = Vec::new();
     for (index, file) in (0u32..).zip(files) {
         let first = times.len();
         times.extend(file.times.values());
@@ -48,7 +49,7 @@ fn irregularities(members: &Members, files: &[Contents]) -> Vec<String> {
     }
     // The runs of an ensemble all have the same times, which is no irregularity. If a later member starts again at the
     // first time and the whole sequence repeats exactly, check only its first occurrence.
-    let restart = member_starts.into_iter().skip(1).find(|sample| times[*sample] == times[0]);
+    let restart = member_starts.iter().copied().skip(1).find(|sample| times[*sample] == times[0]);
     let run_length = restart
         .filter(|run_length| times.chunks(*run_length).all(|run| *run == times[..*run_length]))
         .unwrap_or(times.len());
@@ -71,10 +72,20 @@ fn irregularities(members: &Members, files: &[Contents]) -> Vec<String> {
     let mut reversals = (1..run_length).filter(|sample| times[*sample] < times[sample - 1]);
     // Months differ in length, so only a step of more than 1.5 times the median is a gap.
     let mut gaps = steps().filter(|(step, _)| *step > 1.5 * median_step).map(|(_, sample)| sample);
+    // Members may overlap in time if the input shows that they are members: they have their own means, or their own
+    // dimension in the only file. Otherwise the overlap may be a part of one record that is listed twice.
+    let member_of = |sample: usize| member_starts.partition_point(|start| *start <= sample);
+    let repeats_within_a_member = samples_by_time
+        .windows(2)
+        .any(|pair| times[pair[0]] == times[pair[1]] && member_of(pair[0]) == member_of(pair[1]));
+    let is_ensemble = !repeats_within_a_member && (spec.center == Center::Member || files.len() == 1);
+    let repetition = |text: String| {
+        if is_ensemble { Problem::warning(text) } else { Problem::doubt(FailureCode::RepeatedSamples, text) }
+    };
     let reports = [
-        report(&mut repeats, "repeated time", "every copy counts as a sample"),
-        report(&mut reversals, "backward step", "the PCs are in the order of the files"),
-        report(&mut gaps, "gap", "all samples have the same weight"),
+        report(&mut repeats, "repeated time", "every copy counts as a sample").map(repetition),
+        report(&mut reversals, "backward step", "the PCs are in the order of the files").map(Problem::warning),
+        report(&mut gaps, "gap", "all samples have the same weight").map(Problem::warning),
     ];
     reports.into_iter().flatten().collect()
 }
@@ -88,7 +99,7 @@ pub fn groups(
     spec: &Spec,
     members: &Members,
     files: &[Contents],
-    warnings: &mut Vec<String>,
+    warnings: &mut Vec<Problem>,
 ) -> Result<(Vec<u32>, u64), SpecFault> {
     if spec.center == Center::Member {
         check_members_are_apart(members, files)?;
@@ -127,7 +138,7 @@ pub fn groups(
         groups_by_key.iter().filter(|((_, month, day), (_, size))| *size == 1 && (*month, *day) != (2, 29)).count();
     if singleton_count > 0 {
         let samples = counted(singleton_count as u64, "sample");
-        warnings.push(format!("the anomalies are zero in {samples}, whose mean has no other sample"));
+        warnings.push(Problem::warning(format!("the anomalies are zero in {samples}, whose mean has no other sample")));
     }
     Ok((groups, groups_by_key.len() as u64))
 }
@@ -168,10 +179,11 @@ fn check_members_are_apart(members: &Members, files: &[Contents]) -> Result<(), 
 /// # Errors
 /// `no_time` if a time coordinate cannot be decoded, or one trend spans times that cannot be compared.
 fn sample_times(
+    spec: &Spec,
     size: Size,
     members: &Members,
     files: &[Contents],
-    warnings: &mut Vec<String>,
+    warnings: &mut Vec<Problem>,
 ) -> Result<Vec<f64>, SpecFault> {
     let mut times = Vec::new();
     let mut earlier_steps = 0;
@@ -198,15 +210,21 @@ fn sample_times(
         times.extend(own.iter().cycle().take(file.samples as usize));
         earlier_steps += file.steps();
     }
-    // `.npy` files, which have no variable name, never have times, so for them warn only if one trend spans several.
-    let lacks_times = files.iter().any(|file| file.times == TimeAxis::Absent);
-    if lacks_times && (files.len() as u64 > size.trends || !files[0].variable.is_empty()) {
-        warnings.push("without times, the trend assumes that the samples are consecutive and equally spaced".into());
+    if files.iter().any(|file| file.times == TimeAxis::Absent) {
+        let text = "without times, the trend assumes that the samples are consecutive and equally spaced";
+        if files.len() as u64 > size.trends {
+            // One trend spans several files, which is wrong if they are members of an ensemble.
+            let fix = "join the files if they are, or set `center=member` for one trend per file";
+            warnings.push(Problem::doubt(FailureCode::AssumedTimes, format!("{text}; {fix}")));
+        } else if !files[0].variable.is_empty() {
+            // A `.npy` file, which has no variable name, is not expected to have times.
+            warnings.push(Problem::warning(text));
+        }
     }
     // Dates have been checked already. Numbers matter only to the trend.
     let reference = &files[0].times;
     if matches!(reference, TimeAxis::Numbers { .. }) && files.iter().all(|file| file.times.is_comparable(reference)) {
-        warnings.extend(irregularities(members, files));
+        warnings.extend(irregularities(spec, members, files));
     }
     Ok(times)
 }
@@ -219,17 +237,18 @@ fn sample_times(
 /// # Errors
 /// `no_time` if the times do not determine a trend.
 pub fn trend_times(
+    spec: &Spec,
     size: Size,
     members: &Members,
     files: &[Contents],
     spans: &[Span],
     groups: &[u32],
-    warnings: &mut Vec<String>,
+    warnings: &mut Vec<Problem>,
 ) -> Result<Vec<f64>, SpecFault> {
     if size.trends == 0 {
         return Ok(Vec::new());
     }
-    let times = sample_times(size, members, files, warnings)?;
+    let times = sample_times(spec, size, members, files, warnings)?;
     let time = |sample: usize| times[sample] - times[0];
     let mut totals = vec![(0.0, 0.0); size.groups as usize];
     for (sample, group) in groups.iter().enumerate() {

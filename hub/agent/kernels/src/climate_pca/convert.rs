@@ -4,7 +4,6 @@
 
 use crate::host::{Host, Stop};
 use alloc::boxed::Box;
-use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
 use forge_adapters::climate_pca::annotations::Annotations;
@@ -14,6 +13,7 @@ use forge_adapters::climate_pca::array;
 use forge_adapters::climate_pca::convert::{Listing, PIECE_BYTES_MAX, RUN_PIECES_MAX, SLAB_BYTES};
 use forge_adapters::climate_pca::grid::Grid;
 use forge_adapters::climate_pca::members::{Members, job_fault, unnamed};
+use forge_adapters::climate_pca::problem::Problem;
 use forge_adapters::climate_pca::source::{Contents, Format, Source};
 use forge_adapters::climate_pca::spec::{Mask, Selection};
 use forge_adapters::climate_pca::stage::{Conversion, Input, Piece, ShardResult};
@@ -179,6 +179,7 @@ impl Output {
         let mut sample = 0;
         let mut low = 0.0;
         let mut high = 0.0;
+        let mut first_unwritten = None;
         while sample < samples {
             let slab = slabs(sample, host)?;
             let slab_samples = slab.len() / source.sample_bytes() as usize;
@@ -186,8 +187,15 @@ impl Output {
                 host.progress(file_index * samples + sample, file_count * samples)?;
 
                 // The slab has `source.runs` sections, each with one part of every sample. Gather this sample's parts.
+                let mut is_unwritten = true;
                 for (out, run) in stored.chunks_exact_mut(run_points).zip(slab.chunks_exact(slab_samples * run_bytes)) {
-                    source.decoding.decode(&run[in_slab * run_bytes..][..run_bytes], fill_marker, out);
+                    let bytes = &run[in_slab * run_bytes..][..run_bytes];
+                    is_unwritten &=
+                        source.decoding.unwritten_byte.is_some_and(|fill| bytes.iter().all(|byte| *byte == fill));
+                    source.decoding.decode(bytes, fill_marker, out);
+                }
+                if is_unwritten && first_unwritten.is_none() {
+                    first_unwritten = Some(sample);
                 }
                 source.merge_versions(&mut stored);
                 let row = &stored[..order.len()];
@@ -200,7 +208,8 @@ impl Output {
             }
         }
         let mut contents = Contents { resolution: source.decoding.resolution(f64::max(high, -low)), ..source.contents };
-        contents.warnings.extend([low, high].into_iter().find_map(sentinel_warning));
+        let sentinel = [low, high].into_iter().find_map(sentinel_problem);
+        contents.warnings.extend(sentinel.or(first_unwritten.map(unwritten_problem)));
         Ok(contents)
     }
 
@@ -263,13 +272,22 @@ fn extremes(values: &[f64], low: f64, high: f64) -> (f64, f64) {
     (lows.into_iter().fold(low, f64::min), highs.into_iter().fold(high, f64::max))
 }
 
-/// Returns a warning if a value looks like a marker for missing data.
-fn sentinel_warning(value: f64) -> Option<String> {
+/// Returns a problem if a value looks like a marker for missing data.
+fn sentinel_problem(value: f64) -> Option<Problem> {
     let is_sentinel = value.abs() >= SENTINEL_MAGNITUDE || SENTINELS.contains(&(value as f32));
     if !is_sentinel {
         return None;
     }
-    Some(format!("the value {:?} counts as data; if it marks missing data, declare it as `_FillValue`", value as f32))
+    let text =
+        format!("the value {:?} counts as data; if it marks missing data, declare it as `_FillValue`", value as f32);
+    Some(Problem::doubt(FailureCode::UndeclaredFillValue, text))
+}
+
+/// Returns the problem of a sample of bytes that has NetCDF's default fill value at every grid point.
+fn unwritten_problem(sample: u64) -> Problem {
+    let text =
+        format!("sample {sample} has only NetCDF's default fill value, so it may never have been written; remove it");
+    Problem::doubt(FailureCode::UndeclaredFillValue, text)
 }
 
 /// Returns the failure that names the first value in `row` that is out of range.

@@ -6,6 +6,7 @@ use crate::climate_pca::attributes::Decoding;
 use crate::climate_pca::calendar::Times;
 use crate::climate_pca::grid::Coordinate;
 use crate::climate_pca::netcdf::{Dimension, Variable};
+use crate::climate_pca::problem::Problem;
 use crate::climate_pca::source::{Dataset, SampleAxes, Slab};
 use crate::climate_pca::time_axis::{NUMBER_MAX, TimeAxis};
 use alloc::collections::BTreeSet;
@@ -41,7 +42,19 @@ const TIME: Role = Role {
     axis: "T",
 };
 pub const VERTICAL: Role = Role {
-    names: &["lev", "level", "plev", "pressure_level", "isobaricinhpa", "depth", "zlev", "z", "height", "altitude"],
+    names: &[
+        "lev",
+        "level",
+        "plev",
+        "pressure_level",
+        "model_level",
+        "isobaricinhpa",
+        "depth",
+        "zlev",
+        "z",
+        "height",
+        "altitude",
+    ],
     standard_name: "air_pressure",
     units: &["pa", "hpa", "millibar", "millibars", "mbar"],
     axis: "Z",
@@ -83,7 +96,7 @@ fn is_among(name: &str, known: &[&str]) -> bool {
 }
 
 /// Returns whether a variable's units are those of a time coordinate, such as `days since 1970-01-01`.
-fn has_dates(variable: &Variable) -> bool {
+pub fn has_dates(variable: &Variable) -> bool {
     let units = text(variable, "units").to_ascii_lowercase();
     units.contains(" since ") || units.contains(" as %y")
 }
@@ -193,14 +206,14 @@ impl<'a> Field<'a> {
 
     /// Returns the dimensions along which the samples lie: time and, if there is one, the dimension of ensemble
     /// members.
-    pub fn sample_axes(&self, lat_lon_dimensions: &[usize], warnings: &mut Vec<String>) -> SampleAxes {
+    pub fn sample_axes(&self, lat_lon_dimensions: &[usize], warnings: &mut Vec<Problem>) -> SampleAxes {
         let time = self.time_dimension(lat_lon_dimensions, warnings);
         let is_member = |at: &usize| Some(*at) != time && self.length(*at) > 1 && self.is_ensemble(*at);
         SampleAxes { time, member: self.variable.dimensions.iter().copied().find(is_member) }
     }
 
     /// Returns the dimension of time, or the one that takes its place. It is `None` if the variable is a single sample.
-    fn time_dimension(&self, lat_lon_dimensions: &[usize], warnings: &mut Vec<String>) -> Option<usize> {
+    fn time_dimension(&self, lat_lon_dimensions: &[usize], warnings: &mut Vec<Problem>) -> Option<usize> {
         let candidates = || self.variable.dimensions.iter().copied().filter(|at| !is_versions(self.dimension(*at)));
         let is_long = |dimension: &usize| self.length(*dimension) > 1;
         let times = || candidates().filter(|dimension| self.is_time(*dimension));
@@ -222,7 +235,8 @@ impl<'a> Field<'a> {
             return recognized;
         }
         let guess = unassigned().next()?;
-        warnings.push(format!("there is no time axis, so `{}` was taken to count samples", self.name(guess)));
+        let text = format!("there is no time axis, so `{}` was taken to count samples", self.name(guess));
+        warnings.push(Problem::warning(text));
         Some(guess)
     }
 
@@ -260,18 +274,18 @@ impl<'a> Field<'a> {
     }
 
     /// Reads the times of the samples: their dates if they have any, and otherwise plain numbers.
-    pub fn times(&self, samples: SampleAxes, warnings: &mut Vec<String>) -> Result<TimeAxis, FileFault> {
+    pub fn times(&self, samples: SampleAxes, warnings: &mut Vec<Problem>) -> Result<TimeAxis, FileFault> {
         let Some(coordinate) = self.dates(samples) else { return self.numeric_times(samples) };
         let units = text(coordinate, "units");
         let calendar = text(coordinate, "calendar");
         if let Some(times) = Times::decode(units, calendar, &self.time_values(coordinate, samples)?) {
             return Ok(TimeAxis::Dates(times));
         }
-        warnings.push(format!(
+        warnings.push(Problem::warning(format!(
             "ignored the time coordinate, which has missing values or unsupported units (`{}`) or calendar (`{}`)",
             excerpt(units),
             excerpt(calendar)
-        ));
+        )));
         Ok(unreadable(coordinate))
     }
 

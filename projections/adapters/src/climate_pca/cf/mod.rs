@@ -9,12 +9,13 @@ use super::attributes::Decoding;
 use super::grid::{AXES_MAX, Coordinate, Grid, POINTS_MAX, ROUNDING_DEGREES, wrap};
 use super::members::{field_fault, file_fault};
 use super::netcdf::{Dimension, Header, Variable};
+use super::problem::Problem;
 use super::source::{Contents, Dataset, ENSEMBLE_MAX, SAMPLES_MAX, SampleAxes, Source};
 use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
-use field::{Field, LATITUDE, LONGITUDE, VERTICAL};
+use field::{Field, LATITUDE, LONGITUDE, VERTICAL, has_dates};
 use forge_contract::adapter::SpecFault;
 use forge_event::FailureCode;
 use forge_spec::faults::{excerpt, nearest};
@@ -92,14 +93,14 @@ pub fn describe(file: &dyn Dataset, name: Option<&str>) -> Result<Source, SpecFa
     let lat_lon_dimensions: Vec<usize> =
         latitude.iter().chain(&longitude).flat_map(|found| found.dimensions.clone()).collect();
     let sample_axes = field.sample_axes(&lat_lon_dimensions, &mut warnings);
-    // Warn only about other variables that vary in time. The user cannot have meant a constant one, such as a land
-    // mask.
-    if let Some(other) =
-        lower_rank_fields.iter().find(|other| sample_axes.time.is_some_and(|at| other.dimensions.contains(&at)))
-    {
+    // The user cannot have meant the dates of the samples, or a constant variable such as a land mask.
+    let is_alternative =
+        |other: &&&Variable| !has_dates(other) && sample_axes.time.is_some_and(|at| other.dimensions.contains(&at));
+    if let Some(other) = lower_rank_fields.iter().find(is_alternative) {
         let other = excerpt(&other.name);
         let guess = format!("analysed `{name}`, not `{other}`, because it has the most dimensions");
-        warnings.push(format!("{guess}; choose one, as in `var={name}`"));
+        let text = format!("{guess}; choose one, as in `var={name}`");
+        warnings.push(Problem::doubt(FailureCode::AmbiguousVariable, text));
     }
     let version_stride = version_stride(&field, variable, sample_axes);
     let is_spatial =
@@ -117,9 +118,10 @@ pub fn describe(file: &dyn Dataset, name: Option<&str>) -> Result<Source, SpecFa
         let count = field.length(*dimension);
         let levels = format!("all {count} levels of `{axis}` were analysed together, with equal weights");
         if field.has_role(*dimension, &VERTICAL) {
-            warnings.push(levels);
+            warnings.push(Problem::warning(levels));
         } else if space.len() == AXES_MAX && field.is_extra(*dimension, &lat_lon_dimensions) {
-            warnings.push(format!("{levels}; if they are ensemble members, rename the dimension to `member`"));
+            let fix = "rename the dimension to `member` if they are ensemble members, or to `level` if they are levels";
+            warnings.push(Problem::doubt(FailureCode::UnknownDimension, format!("{levels}; {fix}")));
         }
     }
 
@@ -193,16 +195,17 @@ fn in_degrees(mut coordinate: Coordinate, units: &str) -> Coordinate {
     Coordinate { units: units.into(), ..coordinate }
 }
 
-/// Returns a warning if the first and last longitude are the same meridian. Such a repeated column is often added for
+/// Returns a problem if the first and last longitude are the same meridian. Such a repeated column is often added for
 /// plotting, and would count twice in the analysis.
-fn repeated_meridian(grid: &Grid) -> Option<String> {
+fn repeated_meridian(grid: &Grid) -> Option<Problem> {
     // Only a rectilinear grid has a first and a last column to compare.
     grid.rectilinear_axes()?;
     let longitudes = &grid.longitude.as_ref()?.values;
     let span = (longitudes.last()? - longitudes.first()?).abs();
     // Test whether the span is a full turn, give or take rounding.
     if span > 180.0 && wrap(span + ROUNDING_DEGREES) < 2.0 * ROUNDING_DEGREES {
-        Some("the first and last longitude are the same meridian, which counts twice".into())
+        let text = "the first and last longitude are the same meridian, which counts twice; remove one of them";
+        Some(Problem::doubt(FailureCode::RepeatedMeridian, text))
     } else {
         None
     }

@@ -2,10 +2,11 @@
 
 use super::files::{DOUBLE, FLOAT, Variable, field, latitudes, masked, netcdf, npy};
 use super::oracle::{check, committed};
-use super::{bench, outcome, spec_of};
+use super::{bench, outcome, spec_of, waived};
 use forge_adapters::climate_pca::ClimatePca;
 use forge_conformance::MemoryBlobs;
 use forge_contract::adapter::Adapter;
+use forge_event::FailureCode;
 use serde_json::{Value, json};
 
 fn areas() -> Vec<f64> {
@@ -99,14 +100,17 @@ fn unusable_areas_and_trends_are_rejected() {
 }
 
 #[test]
-fn missing_areas_and_dates_cause_warnings() {
+fn missing_areas_cause_a_warning() {
+    let blobs = MemoryBlobs::default();
+    let spec = with_areas(&blobs, &npy(&[4], &[1.0, f64::NAN, 1.0, 1.0]));
+    let warnings = outcome(&blobs, spec).expect("the job succeeds")["warnings"].to_string();
+    assert!(warnings.contains("which has no area"), "{warnings}");
+}
+
+#[test]
+fn one_trend_through_several_files_without_times_is_refused() {
     let blobs = MemoryBlobs::default();
     let arrays = [1, 2].map(|seed| npy(&[8, 4, 6], &field(8, 4, 6, seed)));
-    for (spec, text) in [
-        (with_areas(&blobs, &npy(&[4], &[1.0, f64::NAN, 1.0, 1.0])), "which has no area"),
-        (spec_of(&blobs, &arrays, json!({"detrend": true})), "consecutive and equally spaced"),
-    ] {
-        let warnings = outcome(&blobs, spec).expect("the job succeeds")["warnings"].to_string();
-        assert!(warnings.contains(text), "{warnings}");
-    }
+    let document = waived(&blobs, spec_of(&blobs, &arrays, json!({"detrend": true})), FailureCode::AssumedTimes);
+    assert!(document["warnings"].to_string().contains("consecutive and equally spaced"), "{document}");
 }

@@ -2,6 +2,7 @@
 
 use forge_adapters::climate_pca::attributes::Decoding;
 use forge_adapters::climate_pca::netcdf::{AttributeValue, Variable};
+use forge_adapters::climate_pca::problem::Problem;
 use forge_adapters::number::Number;
 use serde_json::Value;
 
@@ -31,21 +32,6 @@ fn text([dtype, value]: [&Value; 2]) -> AttributeValue {
     }
 }
 
-/// Returns the stored value, if any, on which we knowingly differ from netCDF4-python since its version 1.7.6. It is
-/// the default fill value of a byte variable or of an `_Unsigned` one. The known limits describe both cases.
-fn disputed_value(variable: &Variable) -> Option<f64> {
-    if variable.attribute("_FillValue").is_some() {
-        return None;
-    }
-    let is_unsigned = matches!(variable.text("_Unsigned"), Some("true" | "True"));
-    match variable.kind? {
-        Number::BigI8 if !is_unsigned => Some(-127.0),
-        Number::BigI16 if is_unsigned => Some(-32767.0),
-        Number::BigI32 if is_unsigned => Some(-2147483647.0),
-        _ => None,
-    }
-}
-
 #[test]
 fn values_agree_with_netcdf4_python() {
     let committed = include_str!("../../../../../../tests/oracles/data/netcdf_attributes.json");
@@ -59,7 +45,7 @@ fn values_agree_with_netcdf4_python() {
         let (decoding, warnings) = Decoding::of(&variable).expect("valid attributes");
         // If a variable's valid range is empty, we ignore it with a warning, whereas netCDF4-python masks every value.
         // The values cannot be compared in that case.
-        if warnings.iter().any(|warning| warning.starts_with("ignored the valid range")) {
+        if warnings.iter().any(|warning| warning.text.starts_with("ignored the valid range")) {
             assert!(row["values"].as_array().expect("values").iter().all(Value::is_null), "{row}");
             continue;
         }
@@ -69,26 +55,25 @@ fn values_agree_with_netcdf4_python() {
         assert!(!decoding.is_single() || found.iter().all(is_single), "{row}");
         let bits = |x: &f64| if x.is_nan() { Value::Null } else { format!("{:016x}", x.to_bits()).into() };
         for (index, stored) in wanted.iter().enumerate() {
-            if Some(*stored) != disputed_value(&variable) {
-                assert_eq!(bits(&found[index]), row["values"][index], "stored value {stored} of {row}");
-            }
+            assert_eq!(bits(&found[index]), row["values"][index], "stored value {stored} of {row}");
         }
     }
 }
 
 /// Agents of different releases run the same version of `climate_pca`, so these rules can change only with a new one.
 #[test]
-fn the_default_fill_value_applies_to_bytes_but_not_to_unsigned_variables() {
+fn the_default_fill_value_applies_to_unsigned_variables_but_not_to_bytes() {
     let missing = |kind, attributes| {
         let variable = Variable { name: "t".into(), dimensions: vec![0], kind: Some(kind), attributes };
         Decoding::of(&variable).expect("valid attributes").0.missing
     };
-    assert_eq!(missing(Number::BigI8, vec![]), [-127.0]);
-    assert_eq!(missing(Number::BigU8, vec![]), [255.0]);
-    for kind in [Number::BigI8, Number::BigI16, Number::BigI32, Number::BigI64] {
-        let unsigned = vec![("_Unsigned".into(), AttributeValue::Text("true".into()))];
-        assert!(missing(kind, unsigned).is_empty(), "{kind:?}");
+    let unsigned = || vec![("_Unsigned".into(), AttributeValue::Text("true".into()))];
+    for kind in [Number::BigI8, Number::BigU8] {
+        assert!(missing(kind, vec![]).is_empty() && missing(kind, unsigned()).is_empty(), "{kind:?}");
     }
+    assert_eq!(missing(Number::BigI16, unsigned()), [32_769.0]);
+    assert_eq!(missing(Number::BigI32, unsigned()), [2_147_483_649.0]);
+    assert_eq!(missing(Number::BigI64, unsigned()), [9_223_372_036_854_775_810_u64 as f64]);
 }
 
 #[test]
@@ -97,5 +82,5 @@ fn an_empty_valid_range_is_ignored_with_a_warning() {
     let variable = Variable { name: "t".into(), dimensions: vec![0], kind: Some(Number::BigF64), attributes };
     let (decoding, warnings) = Decoding::of(&variable).expect("valid attributes");
     assert_eq!(decoding.valid, None);
-    assert_eq!(warnings, ["ignored the valid range of `t`, whose minimum exceeds its maximum"]);
+    assert_eq!(warnings, [Problem::warning("ignored the valid range of `t`, whose minimum exceeds its maximum")]);
 }

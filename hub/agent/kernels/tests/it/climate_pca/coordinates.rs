@@ -2,7 +2,7 @@
 
 use super::files::{CHAR, DOUBLE, INT, Variable, field, latitudes, netcdf};
 use super::oracle::{check, committed};
-use super::{bench, netcdf_output, outcome, spec_of};
+use super::{bench, netcdf_output, outcome, spec_of, waived};
 use forge_conformance::MemoryBlobs;
 use forge_event::FailureCode;
 use serde_json::{Value, json};
@@ -94,12 +94,12 @@ fn members_may_have_their_own_times() {
     let lagged = |member: usize| Vec::from_iter(days().into_iter().map(|day| day + 60.0 * member as f64));
     let parts: Vec<_> = (0..MEMBERS).map(|member| single(member, vec![dated(&[1], lagged(member)), north()])).collect();
     let by_step = (0..STEPS * MEMBERS).map(|at| lagged(at % MEMBERS)[at / MEMBERS]).collect();
-    let pcs = |files: &[Vec<u8>]| {
-        let more = json!({"detrend": true, "deseasonalize": "monthly"});
-        outcome(&blobs, spec_of(&blobs, files, more)).expect("the job succeeds")["pcs"].clone()
-    };
+    let more = json!({"detrend": true, "deseasonalize": "monthly"});
+    // Separate files that overlap in time could also be parts of one record.
+    let expected = waived(&blobs, spec_of(&blobs, &parts, more.clone()), FailureCode::RepeatedSamples);
     for times in [dated(&[0, 1], (0..MEMBERS).flat_map(lagged).collect()), dated(&[1, 0], by_step)] {
-        assert_eq!(pcs(&[ensemble([0, 1, 2, 3], false, vec![times, north()])]), pcs(&parts));
+        let spec = spec_of(&blobs, &[ensemble([0, 1, 2, 3], false, vec![times, north()])], more.clone());
+        assert_eq!(outcome(&blobs, spec).expect("the job succeeds")["pcs"], expected["pcs"]);
     }
 }
 
@@ -194,7 +194,7 @@ fn latitudes_may_repeat_between_samples_but_not_differ() {
         repeated[4 * copies - 1] += 1.0;
         let moving = [of(Variable::new("XLAT", dimensions, DOUBLE, repeated))];
         assert_eq!(refusal(&moving, json!({})).0, FailureCode::LatDiffers);
-        let unweighted = outcome(&blobs, spec_of(&blobs, &moving, json!({"weights": "none"}))).expect("it runs");
+        let unweighted = waived(&blobs, spec_of(&blobs, &moving, json!({"weights": "none"})), FailureCode::MovingGrid);
         assert!(unweighted["warnings"].to_string().contains("`XLAT` differs between samples"), "{unweighted}");
     }
 }

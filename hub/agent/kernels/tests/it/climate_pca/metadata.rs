@@ -2,10 +2,11 @@
 
 use super::files::{DOUBLE, FLOAT, GRID, Variable, field, latitudes, masked, netcdf, north, npy, variable};
 use super::oracle::{check, committed};
-use super::{netcdf_output, outcome, spec_of};
+use super::{netcdf_output, outcome, spec_of, waived};
 use forge_adapters::climate_pca::ClimatePca;
 use forge_conformance::MemoryBlobs;
 use forge_contract::adapter::Adapter;
+use forge_event::FailureCode;
 use netcdf_reader::NcAttrValue;
 use serde_json::{Value, json};
 use std::ops::Range;
@@ -74,11 +75,18 @@ fn warnings_of(parts: &[Part]) -> Vec<String> {
     warnings(&outcome(&blobs, spec_of(&blobs, &files, json!({"modes": 1}))).expect("the job succeeds"))
 }
 
+/// Asserts that a job is refused with `code`, and returns its warnings once it waives that code.
+fn warnings_with_waiver(parts: &[Part], code: FailureCode) -> Vec<String> {
+    let blobs = MemoryBlobs::default();
+    let files = parts.iter().map(Part::file).collect::<Vec<_>>();
+    warnings(&waived(&blobs, spec_of(&blobs, &files, json!({"modes": 1})), code))
+}
+
 /// Asserts that the result is the oracle's, and returns the warnings.
 fn agrees(parts: &[Part]) -> Vec<String> {
     let blobs = MemoryBlobs::default();
     let files = parts.iter().map(Part::file).collect::<Vec<_>>();
-    let more = json!({"modes": 4, "outputs": ["eofs", "pcs", "reconstruction"]});
+    let more = json!({"modes": 4, "weights": "sqrt_cos_lat", "outputs": ["eofs", "pcs", "reconstruction"]});
     let document = outcome(&blobs, spec_of(&blobs, &files, more)).expect("the job succeeds");
     check("the parts", &committed()["generated"][0], &document, &blobs, 1e-7);
     warnings(&document)
@@ -100,32 +108,42 @@ fn directions_longitudes_and_units_are_aligned_with_the_first_file() {
     other.indices[2].rotate_left(5);
     let parts = [part(0..8), other, Part { units: ("kelvin", 0.0), ..part(16..24) }];
     assert_eq!(agrees(&parts), ["file 1: converted from the units `degrees_Celsius` to `K`"]);
-    let found = warnings_of(&[part(0..8), Part { units: ("psu", 0.0), ..part(8..16) }]);
+    let found =
+        warnings_with_waiver(&[part(0..8), Part { units: ("psu", 0.0), ..part(8..16) }], FailureCode::UnitsDiffer);
     assert!(found[0].ends_with("were not converted"), "{found:?}");
 }
 
 #[test]
-fn irregular_grids_are_weighted_point_by_point_with_a_warning() {
+fn irregular_grids_are_weighted_point_by_point_only_on_request() {
     let found = agrees(&[Part { is_curvilinear: true, ..part(0..24) }]);
     assert!(found.len() == 1 && found[0].contains("irregular"), "{found:?}");
     let mut stretched = part(0..9);
     let mut split = part(0..9);
     stretched.indices[1] = vec![0, 2, 3, 5];
     split.indices[2] = vec![0, 1, 7, 8];
-    assert_eq!((warnings_of(&[stretched]), warnings_of(&[split])), (found, Vec::new()));
+    assert_eq!(
+        warnings_with_waiver(&[stretched], FailureCode::IrregularGrid),
+        [format!("{}, or choose `weights`", found[0])]
+    );
+    assert_eq!(warnings_of(&[split]), [""; 0]);
 }
 
 #[test]
 fn irregular_time_axes_are_reported() {
     let member = |days| Part { units: ("K", 1.0), ..part(days) };
     for (parts, expected) in [
-        ([part(0..9), part(7..12)], "the time axis has 2 repeated times (the first at 2000-01-08 in file 1)"),
         ([part(9..12), part(0..9)], "the time axis has 1 backward step (the first at 2000-01-01 in file 1)"),
         ([part(0..9), part(10..12)], "the time axis has 1 gap (the first at 2000-01-11 in file 1)"),
         ([part(0..9), Part { calendar: "noleap", ..part(9..12) }], "file 1 has no times in the `standard` calendar"),
-        ([part(0..9), part(0..9)], "file 1: an identical file is listed earlier"),
     ] {
         let found = warnings_of(&parts);
+        assert!(found.first().is_some_and(|first| first.starts_with(expected)), "{found:?}");
+    }
+    for (parts, expected) in [
+        ([part(0..9), part(7..12)], "the time axis has 2 repeated times (the first at 2000-01-08 in file 1)"),
+        ([part(0..9), part(0..9)], "file 1: an identical file is listed earlier"),
+    ] {
+        let found = warnings_with_waiver(&parts, FailureCode::RepeatedSamples);
         assert!(found.first().is_some_and(|first| first.starts_with(expected)), "{found:?}");
     }
     assert_eq!(warnings_of(&[part(0..4), part(4..9), member(0..9)]), [""; 0], "an ensemble repeats its times");
@@ -138,7 +156,7 @@ fn levels_sentinels_and_missing_latitudes_are_reported() {
     values[7] = -999.0;
     let t = Variable::new("t", &[0, 1, 2, 3], DOUBLE, values);
     let file = netcdf(false, &[("time", 8), ("plev", 2), ("y", 2), ("x", 5)], 0, &[t]);
-    let found = warnings(&outcome(&blobs, spec_of(&blobs, &[file], json!({}))).expect("the job succeeds"));
+    let found = warnings(&waived(&blobs, spec_of(&blobs, &[file], json!({})), FailureCode::UndeclaredFillValue));
     let expected = ["all 2 levels of `plev`", "the value -999.0 counts as data", "no area weighting"];
     assert!(found.len() == 3 && found.iter().zip(expected).all(|(found, words)| found.contains(words)), "{found:?}");
 }
@@ -234,14 +252,16 @@ fn absolute_time_axes_are_decoded() {
 }
 
 #[test]
-fn a_guess_between_fields_is_reported() {
+fn a_guess_between_fields_is_refused() {
     let blobs = MemoryBlobs::default();
-    let found = |name: &'static str, dimensions: &[usize], values: Vec<f64>| {
+    let with = |name: &'static str, dimensions: &[usize], values: Vec<f64>| {
         let variables = [north(), variable(&[0, 3, 1, 2], DOUBLE), Variable::new(name, dimensions, DOUBLE, values)];
-        let spec = spec_of(&blobs, &[netcdf(false, GRID, 0, &variables)], json!({}));
-        warnings(&outcome(&blobs, spec).expect("the job succeeds"))
+        spec_of(&blobs, &[netcdf(false, GRID, 0, &variables)], json!({}))
     };
     let expected = "file 0: analysed `t`, not `sp`, because it has the most dimensions; choose one, as in `var=t`";
-    assert_eq!(found("sp", &[0, 1, 2], field(8, 4, 5, 2)), [expected]);
-    assert_eq!(found("lsm", &[1, 2], vec![1.0; 20]), [""; 0]);
+    assert_eq!(
+        warnings(&waived(&blobs, with("sp", &[0, 1, 2], field(8, 4, 5, 2)), FailureCode::AmbiguousVariable)),
+        [expected]
+    );
+    assert_eq!(warnings(&outcome(&blobs, with("lsm", &[1, 2], vec![1.0; 20])).expect("the job succeeds")), [""; 0]);
 }

@@ -16,6 +16,7 @@ mod reading;
 
 use forge_adapters::climate_pca::ClimatePca;
 use forge_conformance::{MemoryBlobs, TestJob};
+use forge_contract::adapter::Adapter;
 use forge_event::FailureCode;
 use forge_kernels::blas::SimdGemm;
 use forge_kernels::host::{Host, Stop};
@@ -46,6 +47,19 @@ pub fn spec_of(blobs: &MemoryBlobs, files: &[Vec<u8>], mut more: Value) -> Value
 /// Runs a job once, and returns its result document or the code and detail of its error.
 pub fn outcome(blobs: &MemoryBlobs, spec: Value) -> Result<Value, (FailureCode, String)> {
     bench(blobs, spec, &[None]).job(None, false).map(|document| serde_json::from_slice(&document).expect("JSON"))
+}
+
+/// Asserts that a job is refused with `code`, and returns its result document once it waives that code.
+#[track_caller]
+pub fn waived(blobs: &MemoryBlobs, mut spec: Value, code: FailureCode) -> Value {
+    let checked = ClimatePca.check_spec(&spec, None).expect("valid spec").spec;
+    let (found, message) = match ClimatePca.check_inputs(&checked, blobs) {
+        Ok(()) => outcome(blobs, spec.clone()).expect_err("the job fails"),
+        Err(faults) => (faults[0].code, faults[0].fix.clone().unwrap_or_default()),
+    };
+    assert!(found == code && message.ends_with(&format!("add `waive={code}`")), "{found}: {message}");
+    spec["waive"] = json!([code]);
+    outcome(blobs, spec).expect("the job succeeds with the waiver")
 }
 
 /// Builds a test job that runs at several shard sizes.

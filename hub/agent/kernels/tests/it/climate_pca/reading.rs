@@ -1,7 +1,7 @@
 //! Unusual and invalid input files, as the conversion reads them.
 
-use super::files::{CHAR, DOUBLE, FLOAT, GRID, SHORT, Variable, field, latitudes, netcdf, north, variable};
-use super::{netcdf_output, outcome, spec_of};
+use super::files::{BYTE, CHAR, DOUBLE, FLOAT, GRID, SHORT, Variable, field, latitudes, netcdf, north, variable};
+use super::{netcdf_output, outcome, spec_of, waived};
 use forge_adapters::climate_pca::array;
 use forge_adapters::npy::{Dtype, Header};
 use forge_conformance::MemoryBlobs;
@@ -44,6 +44,50 @@ fn unusable_variables_fail_the_job() {
         let (code, detail) = job(&[file(&variables)], more).expect_err(expected.name());
         assert_eq!(code, expected, "{detail}");
     }
+}
+
+#[test]
+fn default_fill_value_is_missing_in_unsigned_shorts_and_data_in_bytes() {
+    let counts: Vec<f64> = (0..160).map(|at| f64::from(at * at % 23)).collect();
+    let with = |fill: f64, at: std::ops::Range<usize>| {
+        let mut values = counts.clone();
+        values[at].fill(fill);
+        values
+    };
+    let stored = |kind, values| Variable::new("t", &[0, 1, 2], kind, values);
+    let eigenvalues = |field| job(&[file(&[north(), field])], json!({})).map(|found| found["eigenvalues"].clone());
+    let expected = eigenvalues(stored(DOUBLE, with(-127.0, 3..4))).expect("the job succeeds");
+    assert_eq!(eigenvalues(stored(BYTE, with(-127.0, 3..4))), Ok(expected));
+
+    // The last time step was never written.
+    let shorts = stored(SHORT, with(-32767.0, 140..160)).text("_Unsigned", "true");
+    assert_eq!(eigenvalues(shorts).expect_err("an empty sample").0, FailureCode::AllMasked);
+    let blobs = MemoryBlobs::default();
+    let spec = spec_of(&blobs, &[file(&[north(), stored(BYTE, with(-127.0, 140..160))])], json!({}));
+    let document = waived(&blobs, spec, FailureCode::UndeclaredFillValue);
+    assert!(document["warnings"].to_string().contains("sample 7 has only"), "{document}");
+}
+
+#[test]
+fn files_that_may_give_wrong_modes_are_refused() {
+    let east = Variable::new("lon", &[2], DOUBLE, vec![0.0, 90.0, 180.0, 270.0, 360.0]);
+    let at =
+        |level: f64| file(&[north(), Variable::new("plev", &[3], DOUBLE, vec![level]), variable(&[0, 3, 1, 2], FLOAT)]);
+    let runs = Variable::new("t", &[0, 1, 2, 3], DOUBLE, field(8, 4, 5, 1));
+    for (files, code) in [
+        (vec![file(&[north(), east, plain()])], FailureCode::RepeatedMeridian),
+        (vec![file(&[north(), plain().text("missing_value", "-999")])], FailureCode::UndeclaredFillValue),
+        (vec![file(&[plain()]), file(&[Variable { name: "u", ..plain() }])], FailureCode::VariableDiffers),
+        (vec![at(500.0), at(850.0)], FailureCode::LevelDiffers),
+        (
+            vec![netcdf(false, &[("time", 8), ("run", 2), ("y", 2), ("x", 5)], 0, &[runs])],
+            FailureCode::UnknownDimension,
+        ),
+    ] {
+        let blobs = MemoryBlobs::default();
+        waived(&blobs, spec_of(&blobs, &files, json!({"modes": 1})), code);
+    }
+    job(&[file(&[north(), plain().text("missing_value", "none")])], json!({})).expect("the attribute names no value");
 }
 
 #[test]
