@@ -2,6 +2,8 @@
 
 use super::codec::{AudioCodec, Container, PIXEL_FORMATS, VideoCodec};
 use super::options;
+use super::spec::DOUBTS;
+use crate::waivers;
 use alloc::vec;
 use alloc::vec::Vec;
 use forge_spec::fields::{Field, Kind, Type, Variant, between, list, optional, required, with_default};
@@ -81,8 +83,9 @@ pub fn describe() -> Kind {
                 "strict",
                 Type::Boolean,
                 false,
-                "Fail on a damaged source instead of transcoding it with warnings.",
+                "Also fail on defects that ffmpeg repairs: timestamp jumps, duplicate timestamps and gaps in the audio.",
             ),
+            waivers::field(DOUBTS),
         ],
         variants: VideoCodec::ALL.into_iter().map(args).collect(),
         example: example("libx264"),

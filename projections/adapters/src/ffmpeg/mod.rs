@@ -43,8 +43,9 @@ use spec::Spec;
 use stages::Stage;
 
 /// Failures caused by the input or the spec, which another agent would hit too, each with advice for the user.
-const PERMANENT: [(FailureCode, &str); 21] = [
-    (FailureCode::AudioUnreadable, "an audio track is damaged; upload an intact copy, or use `strict=false`"),
+const PERMANENT: [(FailureCode, &str); 25] = [
+    (FailureCode::AudioUnreadable, "an audio track is damaged; upload an intact copy"),
+    (FailureCode::ColoursLost, "the container cannot describe the source's colours; use `container=mkv`"),
     (
         FailureCode::Crashed,
         "the input crashes ffmpeg; re-encode it with a current version of ffmpeg and upload it again",
@@ -53,13 +54,14 @@ const PERMANENT: [(FailureCode, &str); 21] = [
         FailureCode::EncodeFailed,
         "ffmpeg rejected the video settings; check that the codec and any `profile` and `level` support the resolution, the frame rate and the pixel format (4:2:0 needs an even width and height, which `video.height=720` or the like gives)",
     ),
-    (FailureCode::InputDamaged, "the input has corrupt packets; upload an intact copy, or use `strict=false`"),
+    (FailureCode::InputDamaged, "the input has corrupt packets; upload an intact copy"),
     (
         FailureCode::InputIsAPlaylist,
         "inputs that reference other files or URLs are not supported; upload the video file itself",
     ),
-    (FailureCode::InputTruncated, "the input is truncated; upload the complete file, or use `strict=false`"),
+    (FailureCode::InputTruncated, "the input is truncated; upload the complete file"),
     (FailureCode::InputUnreadable, "ffmpeg cannot read the input; use ffprobe to check that it is a valid video file"),
+    (FailureCode::MissingAudio, "an audio track is empty or has gaps; upload an intact copy"),
     (
         FailureCode::MuxFailed,
         "ffmpeg could not write the output; try `container=mkv`, `subtitle=drop` or another audio codec",
@@ -69,8 +71,9 @@ const PERMANENT: [(FailureCode, &str); 21] = [
     (FailureCode::NoVideo, "the input has no video stream; upload a video file"),
     (
         FailureCode::NonMonotonicTimestamps,
-        "the input has discontinuous or duplicate timestamps; regenerate them with ffmpeg, or use `strict=false`",
+        "the input has discontinuous or duplicate timestamps; regenerate them with ffmpeg",
     ),
+    (FailureCode::NotLossless, "use `video.codec=ffv1 container=mkv`, or choose the conversion with `pix_fmt`"),
     (
         FailureCode::OutOfMemory,
         "the video needs more memory than the agents have; add a larger anchor (a trusted agent), scale the video \
@@ -91,6 +94,7 @@ const PERMANENT: [(FailureCode, &str); 21] = [
     (FailureCode::TimeLimit, "ffmpeg did not finish within 24 hours; split the input, or choose a faster preset"),
     (FailureCode::TimeOutOfRange, "the input has timestamps outside the supported range; regenerate them with ffmpeg"),
     (FailureCode::TooManyFrames, "the input exceeds 4,194,304 frames; split it into several files"),
+    (FailureCode::TrackDropped, "use `container=mkv`, or leave the track out with `subtitle=drop` or `audio`"),
     (FailureCode::UnsupportedCodec, "choose another codec in `video` or `audio`, or use `container=mkv`"),
     (
         FailureCode::UnsupportedInput,
@@ -108,7 +112,7 @@ impl Adapter for Ffmpeg {
     }
 
     fn version(&self) -> u16 {
-        6
+        7
     }
 
     fn model(&self) -> ExecutionModel<'_> {

@@ -194,10 +194,8 @@ fn joinable_files(spec: &Spec, segments: &[EncodedSegment]) -> Result<Vec<Segmen
             "the encoder wrote different global headers for different segments of the video, so they cannot be joined";
         return Err(Fault::new(FailureCode::SegmentMismatch, detail));
     }
-    if spec.strict
-        && let Some(warning) = damage(segments).first()
-    {
-        return Err(Fault::new(FailureCode::InputDamaged, warning));
+    for problem in damage(segments) {
+        spec.tolerance().judge(Fault::new(FailureCode::InputDamaged, problem))?;
     }
     Ok(encoded.iter().filter_map(|segment| segment.file).collect())
 }

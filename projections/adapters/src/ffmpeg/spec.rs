@@ -6,6 +6,7 @@
 use super::codec::{AudioCodec, Container, Filter, VideoCodec, Word};
 use super::fields::describe;
 use super::options::{H264_LEVELS, HEVC_LEVELS, Setting};
+use crate::waivers::{Doubts, Tolerance};
 use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
@@ -18,6 +19,9 @@ use serde_json::{Value, json};
 
 /// ffmpeg requires (width + 128)·(height + 128) to be less than this.
 const AREA_MAX: u64 = (i32::MAX / 8) as u64;
+/// The problems that fail a job unless it waives them.
+pub const DOUBTS: Doubts =
+    &["audio_unreadable", "colours_lost", "input_damaged", "input_truncated", "not_lossless", "track_dropped"];
 
 /// A validated spec. Field order defines the canonical JSON.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -32,8 +36,11 @@ pub struct Spec {
     pub subtitle: Subtitle,
     /// Whether the output keeps the source's timestamps instead of starting at 0.
     pub keep_offset: bool,
-    /// Whether a damaged source fails the job instead of producing warnings.
+    /// Whether even the defects of the source that ffmpeg repairs fail the job.
     pub strict: bool,
+    /// The doubts about the input that the job accepts as warnings, sorted by name.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub waive: Vec<FailureCode>,
 }
 
 /// How the video is filtered and encoded.
@@ -142,7 +149,14 @@ impl Spec {
         spec.video.check_size(faults);
         spec.check_audio(faults);
         spec.check_container(faults);
+        spec.waive.sort_unstable_by_key(|code| code.name());
+        spec.waive.dedup();
         Some(spec)
+    }
+
+    /// Returns which problems with the input this job accepts.
+    pub fn tolerance(&self) -> Tolerance<'_> {
+        Tolerance { doubts: DOUBTS, is_strict: self.strict, waived: &self.waive }
     }
 
     /// Rejects a track that is listed twice, and a bitrate for a codec that takes none.
@@ -231,6 +245,11 @@ impl Video {
             Filter::Scale(width, height) => Some((*width, *height)),
             _ => None,
         })
+    }
+
+    /// Returns whether the spec asks for a frame size, with `width`, `height` or a filter.
+    pub fn is_resized(&self) -> bool {
+        self.width.or(self.height).is_some() || self.scaled_sizes().next().is_some()
     }
 
     /// Rejects a `level` that the codec's standard does not define.

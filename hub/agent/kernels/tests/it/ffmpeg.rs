@@ -231,7 +231,7 @@ fn a_file_that_is_not_a_video_is_rejected() {
 #[test]
 fn segments_that_cannot_be_joined_fail_the_job() {
     let code = |segment: &dyn Fn(usize) -> EncodedSegment| {
-        let mut job = Job::new(json!({"strict": true}));
+        let mut job = Job::new(json!({}));
         job.probe(&outline(Vec::new()));
         job.encode(segment).err().map(|fault| fault.code)
     };

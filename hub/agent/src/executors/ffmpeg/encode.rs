@@ -400,7 +400,7 @@ impl<'a> Encoder<'a> {
                 vec![with_neighbours, properties.conform(), deinterlace, trim(frames.clone(), 2)]
             }
         };
-        chain.extend(properties.filters(&spec.video));
+        chain.extend(properties.filters(spec));
         let seek =
             seek_us.map_or(String::new(), |us| format!("-noaccurate_seek -seek_timestamp 1 -ss {}", seconds(us)));
         let stream = tracks.iter().find(|track| matches!(track.role, Role::Video(_))).map_or(0, |track| track.stream);

@@ -2,20 +2,23 @@
 
 use super::packets::Occurrences;
 use forge_adapters::ffmpeg::outline::WARNINGS_MAX;
+use forge_adapters::ffmpeg::spec::Spec;
+use forge_adapters::waivers::Tolerance;
+use forge_contract::adapter::Fault;
 use forge_event::FailureCode;
 use forge_kernels::host::Stop;
 use forge_spec::results::format::counted;
 
 /// The warnings about one transcode, without duplicates.
-pub struct Findings {
-    is_strict: bool,
+pub struct Findings<'s> {
+    tolerance: Tolerance<'s>,
     warnings: Vec<String>,
 }
 
-impl Findings {
-    /// Returns an empty list. If `is_strict` is set, a defect in the source is an error instead of a warning.
-    pub fn new(is_strict: bool) -> Findings {
-        Findings { is_strict, warnings: Vec::new() }
+impl<'s> Findings<'s> {
+    /// Returns an empty list. The spec says which problems are errors.
+    pub fn new(spec: &'s Spec) -> Findings<'s> {
+        Findings { tolerance: spec.tolerance(), warnings: Vec::new() }
     }
 
     /// Records something that the output lacks, or that the user may not expect.
@@ -29,12 +32,20 @@ impl Findings {
     /// with it.
     ///
     /// # Errors
-    /// Fails with `code` if the job is `strict`.
+    /// Fails with `code` if the job does not tolerate the problem.
     pub fn defect(&mut self, code: FailureCode, problem: &str, remedy: &str) -> Result<(), Stop> {
-        if self.is_strict {
-            return Err(Stop::failed(code, problem));
-        }
+        let problem = self.tolerance.judge(Fault::new(code, problem))?;
         self.warn(format!("{problem}; {remedy}"));
+        Ok(())
+    }
+
+    /// Records as a warning that the output lacks something which it needs in order to be right.
+    ///
+    /// # Errors
+    /// Fails with `code` if the job does not tolerate the loss.
+    pub fn loss(&mut self, code: FailureCode, message: String) -> Result<(), Stop> {
+        let message = self.tolerance.judge(Fault::new(code, message))?;
+        self.warn(message);
         Ok(())
     }
 

@@ -6,6 +6,8 @@ use super::findings::Findings;
 use forge_adapters::ffmpeg::codec::{Filter, VideoCodec};
 use forge_adapters::ffmpeg::outline::{Role, Track};
 use forge_adapters::ffmpeg::spec::{Deinterlace, Spec};
+use forge_event::FailureCode;
+use forge_kernels::host::Stop;
 
 /// The kinds of video metadata (ffmpeg's "side data") whose loss matters to viewers. Each pair has a substring of
 /// ffmpeg's name for it, and the name to use in a warning.
@@ -32,6 +34,11 @@ const EQUIVALENT: [&[&str]; 8] = [
     &["yuv422p", "yuvj422p", "uyvy422", "yuyv422"],
     &["yuv444p", "yuvj444p"],
 ];
+
+/// ffmpeg's names for the colour matrix that it assumes if a video has no tag.
+const BT_601: [&str; 2] = ["bt470bg", "smpte170m"];
+/// The primaries and transfer characteristics of ordinary SDR video, which looks about the same without these tags.
+const ORDINARY_COLOURS: [&str; 5] = ["bt709", "bt470bg", "bt470m", "smpte170m", "iec61966-2-1"];
 
 /// Returns whether a pixel format has an alpha channel.
 pub fn has_alpha(format: &str) -> bool {
@@ -76,7 +83,15 @@ fn has_side_data((stream, frame): (&Stream, &Frame), name: &str) -> bool {
 
 /// Compares the source's video stream and first frame with those of a short test encode, and adds a warning for each
 /// thing that was lost, such as metadata, colour depth or transparency.
-pub fn of_video(source: (&Stream, &Frame), output: (&Stream, &Frame), spec: &Spec, findings: &mut Findings) {
+///
+/// # Errors
+/// Fails with `colours_lost` or `not_lossless`, unless the job waives them.
+pub fn of_video(
+    source: (&Stream, &Frame),
+    output: (&Stream, &Frame),
+    spec: &Spec,
+    findings: &mut Findings<'_>,
+) -> Result<(), Stop> {
     let video = &spec.video;
     let (_, before) = source;
     let (_, after) = output;
@@ -85,35 +100,63 @@ pub fn of_video(source: (&Stream, &Frame), output: (&Stream, &Frame), spec: &Spe
     let loses_range = is_full_range(before) && !is_full_range(after) && from.starts_with("yuv");
     // Losing the full-range colour flag is harmless if the video was resized, because ffmpeg's scaler then also
     // converts the pixel values to limited range.
-    let is_scaled = (video.width.or(video.height).is_some() || video.scaled_sizes().next().is_some())
+    let is_scaled = video.is_resized()
         && u64::from(before.width) * u64::from(before.height) != u64::from(after.width) * u64::from(after.height);
     let lost_side_data =
         SIDE_DATA.iter().filter(|(name, _)| has_side_data(source, name) && !has_side_data(output, name));
     let is_specified = |value: &str| !["", "unknown", "reserved"].contains(&value);
     let is_lost = |before: &str, after: &str| is_specified(before) && !is_specified(after);
-    let mut lost = Vec::from_iter(lost_side_data.map(|(_, name)| *name));
+    let codec = video.codec.name();
+    let container = spec.container.name();
+    let lacks = |name: &str| {
+        format!("the output lacks the source's {name}, which ffmpeg does not write for `{codec}` in `{container}`")
+    };
+    for (_, name) in lost_side_data {
+        findings.warn(lacks(name));
+    }
     if loses_range && from == to && !is_scaled {
-        lost.push("full-range flag");
+        findings.loss(FailureCode::ColoursLost, lacks("full-range flag"))?;
     }
-    if is_lost(&before.color_primaries, &after.color_primaries) {
-        lost.push("colour primaries");
+    // Grey has no matrix, although decoders present grey H.264 as YUV.
+    let is_grey = video.args.pix_fmt.as_ref().is_some_and(|format| format.as_str().starts_with("gray"))
+        || video
+            .filters
+            .iter()
+            .any(|filter| matches!(filter, Filter::Format(format) if format.as_str().starts_with("gray")));
+    let has_matrix = from.starts_with("yuv") && to.starts_with("yuv") && !is_grey;
+    if has_matrix && is_lost(&before.color_space, &after.color_space) && !BT_601.contains(&before.color_space.as_str())
+    {
+        findings.loss(FailureCode::ColoursLost, lacks("colour matrix"))?;
     }
-    if is_lost(&before.color_transfer, &after.color_transfer) {
-        lost.push("transfer characteristics");
-    }
-    for name in lost {
-        let codec = video.codec.name();
-        let container = spec.container.name();
-        findings.warn(format!(
-            "the output lacks the source's {name}, which ffmpeg does not write for `{codec}` in `{container}`"
-        ));
+    for (name, tag, output_tag) in [
+        ("colour primaries", &before.color_primaries, &after.color_primaries),
+        ("transfer characteristics", &before.color_transfer, &after.color_transfer),
+    ] {
+        if !is_lost(tag, output_tag) {
+            continue;
+        }
+        if ORDINARY_COLOURS.contains(&tag.as_str()) {
+            findings.warn(lacks(name));
+        } else {
+            findings.loss(FailureCode::ColoursLost, lacks(name))?;
+        }
     }
 
     let is_same = from == to || !loses_range && EQUIVALENT.iter().any(|set| set.contains(&from) && set.contains(&to));
     let is_requested =
         video.filters.iter().any(|filter| matches!(filter, Filter::Format(format) if format.as_str() == to));
     if video.args.lossless && !is_same && !is_requested {
-        findings.warn(format!("the output is not lossless: the pixel format was converted from {from} to {to}"));
+        let message = format!("the output is not lossless: the pixel format was converted from {from} to {to}");
+        let loses_values = loses_range
+            || (is_rgb(from) && !is_rgb(to))
+            || (has_alpha(from) && !has_alpha(to))
+            || depth(to) < depth(from)
+            || chroma(to) < chroma(from);
+        if loses_values && video.args.pix_fmt.is_none() {
+            findings.loss(FailureCode::NotLossless, message)?;
+        } else {
+            findings.warn(message);
+        }
     } else if (depth(to) < depth(from) || chroma(to) < chroma(from)) && !is_requested && video.args.pix_fmt.is_none() {
         findings.warn(format!(
             "the pixel format was reduced from {from}, which `{}` does not support, to {to}",
@@ -131,11 +174,17 @@ pub fn of_video(source: (&Stream, &Frame), output: (&Stream, &Frame), spec: &Spe
         let fix = "to deinterlace it, use `video.deinterlace=frame` or `video.deinterlace=field`";
         findings.warn(format!("the source is interlaced, but was encoded as progressive video; {fix}"));
     }
+    Ok(())
 }
 
 /// Warns if common players would refuse the output or show it in the wrong colours. If the user has chosen the pixel
 /// format (`is_format_chosen`), there is no warning about that format being uncommon.
-fn of_playback((stream, frame): (&Stream, &Frame), codec: VideoCodec, is_format_chosen: bool, findings: &mut Findings) {
+fn of_playback(
+    (stream, frame): (&Stream, &Frame),
+    codec: VideoCodec,
+    is_format_chosen: bool,
+    findings: &mut Findings<'_>,
+) {
     let format = frame.pix_fmt.as_str();
     let depth_max = if codec == VideoCodec::X264 { 8 } else { 10 };
     let is_common_format = format.contains("420") && depth(format) <= depth_max;
@@ -166,7 +215,7 @@ fn of_playback((stream, frame): (&Stream, &Frame), codec: VideoCodec, is_format_
 }
 
 /// Warns if the output has lost subtitle styles, cover art or attachments, which some muxers ignore.
-pub fn of_tracks(tracks: &[Track], output: &Media, spec: &Spec, findings: &mut Findings) {
+pub fn of_tracks(tracks: &[Track], output: &Media, spec: &Spec, findings: &mut Findings<'_>) {
     for Track { role, codec, number, .. } in tracks {
         if matches!(role, Role::Subtitle { is_converted: true }) && ["ass", "ssa"].contains(&codec.as_str()) {
             let fix = "to keep them, use `container=mkv`";

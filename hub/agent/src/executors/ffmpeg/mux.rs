@@ -10,6 +10,7 @@ use forge_adapters::ffmpeg::codec::{AudioCodec, Container, Word};
 use forge_adapters::ffmpeg::outline::{AudioEncoding, Outline, Role, Track};
 use forge_adapters::ffmpeg::spec::Spec;
 use forge_adapters::ffmpeg::stages::{MuxResult, ProbeResult, SegmentFile};
+use forge_contract::adapter::Fault;
 use forge_event::FailureCode;
 use forge_kernels::host::Stop;
 use forge_spec::encoding;
@@ -29,7 +30,7 @@ const ROUNDED_TIMESCALE_MIN: u32 = 300_000;
 /// Returns an encoded [`MuxResult`].
 ///
 /// # Errors
-/// Fails with `mux_failed`, `output_mismatch`, `output_too_large` or, in a `strict` job, `audio_unreadable`.
+/// Fails with `mux_failed`, `output_mismatch`, `output_too_large` or `audio_unreadable`.
 pub fn run(
     spec: &Spec,
     outline: &Outline,
@@ -63,8 +64,8 @@ pub fn run(
         .write(&segments, &options, meter, &scratch, host)?
         .map_err(|error| error.into_stop(FailureCode::MuxFailed))?;
     let has_decoding_errors = tool::is_logged(&DECODING_ERRORS, &scratch)?;
-    if has_decoding_errors && spec.strict {
-        return Err(Stop::failed(FailureCode::AudioUnreadable, tool::summarize_log(&scratch)));
+    if has_decoding_errors {
+        spec.tolerance().judge(Fault::new(FailureCode::AudioUnreadable, tool::summarize_log(&scratch)))?;
     }
     let times = Written::read(OUTPUT, video_position, &scratch, host)?.times;
     let (first_pts, last_pts) = check_times(&times, files, outline.timescale)?;

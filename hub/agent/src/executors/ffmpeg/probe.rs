@@ -45,10 +45,10 @@ const LEVEL_LIMITS: [(&str, &str); 3] =
 /// Probes the source and returns an encoded [`ProbeResult`].
 ///
 /// # Errors
-/// Fails if ffmpeg rejects the source or the spec, or if the source has defects and the job is `strict`.
+/// Fails if ffmpeg rejects the source or the spec, or if the source has a defect that the job does not tolerate.
 pub fn run(spec: &Spec, agent_class: &str, host: &mut dyn AgentHost) -> Result<Vec<u8>, Stop> {
     let scratch = Scratch::for_shard(host)?;
-    let mut findings = Findings::new(spec.strict);
+    let mut findings = Findings::new(spec);
     scratch.add_blob(INPUT, &spec.input, host)?;
     host.progress(200, 1000)?;
     let mut source = Source::read(&scratch, host)?;
@@ -119,11 +119,11 @@ pub fn run(spec: &Spec, agent_class: &str, host: &mut dyn AgentHost) -> Result<V
             "a short test encode with the job's settings produced no decodable frame",
         ));
     };
-    losses::of_video((stream, &frame), (output_stream, output_frame), spec, &mut findings);
+    losses::of_video((stream, &frame), (output_stream, output_frame), spec, &mut findings)?;
     losses::of_tracks(&tracks, &output, spec, &mut findings);
     let aspect = ratio(&output_stream.sample_aspect_ratio).unwrap_or((0, 1));
     video.properties.geometry = Some(((output_frame.width, output_frame.height), aspect));
-    video.properties.is_from_rgb = losses::is_rgb(&frame.pix_fmt) && output_frame.pix_fmt.starts_with("yuv");
+    video.properties.output_pix_fmt = Some(Word::or_unknown(&output_frame.pix_fmt));
     outline.tracks = tracks;
     outline.output = format_of(output_frame);
     outline.segments = segments(spec, &outline, &video.index, times.len() as u64, &mut findings);
@@ -185,7 +185,7 @@ impl Source {
     /// shifting all later packets, which works only when it reads from the start.
     fn remove_discontinuities(
         &mut self,
-        findings: &mut Findings,
+        findings: &mut Findings<'_>,
         scratch: &Scratch,
         host: &mut dyn AgentHost,
     ) -> Result<Option<Digest>, Stop> {
@@ -223,8 +223,8 @@ impl Source {
     }
 }
 
-/// Records a truncated or corrupt source as a defect, which fails a `strict` job.
-fn report_damage(is_truncated: bool, has_corrupt_packets: bool, findings: &mut Findings) -> Result<(), Stop> {
+/// Records a truncated or corrupt source as a defect.
+fn report_damage(is_truncated: bool, has_corrupt_packets: bool, findings: &mut Findings<'_>) -> Result<(), Stop> {
     if is_truncated {
         findings.defect(
             FailureCode::InputTruncated,
@@ -267,7 +267,7 @@ fn encode_trial(
     outline: &Outline,
     video: &SourceVideo,
     frame: &Frame,
-    findings: &mut Findings,
+    findings: &mut Findings<'_>,
     scratch: &Scratch,
     host: &mut dyn AgentHost,
 ) -> Result<FrameFormat, Stop> {
@@ -333,7 +333,7 @@ fn format_of(frame: &Frame) -> FrameFormat {
 }
 
 /// Records frames with equal timestamps as a defect. `times` is sorted.
-fn check_duplicates(index: &Index, times: &[i64], findings: &mut Findings) -> Result<(), Stop> {
+fn check_duplicates(index: &Index, times: &[i64], findings: &mut Findings<'_>) -> Result<(), Stop> {
     let mut duplicates = Occurrences::default();
     for pair in times.windows(2) {
         if pair[0] == pair[1] {
@@ -372,7 +372,7 @@ fn mux_trial(
     outline: &Outline,
     wanted: &[Wanted<'_>],
     origin_us: i64,
-    findings: &mut Findings,
+    findings: &mut Findings<'_>,
     scratch: &Scratch,
     host: &mut dyn AgentHost,
 ) -> Result<(Vec<Track>, Media, usize), Stop> {
@@ -390,7 +390,7 @@ fn mux_trial(
 
 /// Splits the video into segments, and returns the number of frames in each. The split depends only on the source and
 /// the job's spec, not on the agents, so that the output is reproducible.
-fn segments(spec: &Spec, outline: &Outline, index: &Index, frames: u64, findings: &mut Findings) -> Vec<u32> {
+fn segments(spec: &Spec, outline: &Outline, index: &Index, frames: u64, findings: &mut Findings<'_>) -> Vec<u32> {
     let video = &spec.video;
     let keyint = video.args.keyint().map(u64::from);
     let length_min = frames.div_ceil(SEGMENTS_MAX as u64).next_multiple_of(keyint.unwrap_or(1));
@@ -457,8 +457,9 @@ mod tests {
             tracks: Vec::new(),
             warnings: Vec::new(),
         };
-        let mut findings = Findings::new(false);
-        let segments = segments(&spec.expect("a valid spec"), &outline, &index, frames, &mut findings);
+        let spec = spec.expect("a valid spec");
+        let mut findings = Findings::new(&spec);
+        let segments = segments(&spec, &outline, &index, frames, &mut findings);
         (segments, findings.into_warnings())
     }
 

@@ -35,28 +35,36 @@ impl Wanted<'_> {
 /// Removes the streams that the spec drops, and those that are empty or unknown to ffmpeg.
 ///
 /// # Errors
-/// Fails with `no_such_track`, or with `audio_unreadable` in a `strict` job.
+/// Fails with `no_such_track`, or with the code of a defect that the job does not tolerate.
 pub fn retain_usable(
     streams: &mut Vec<Stream>,
     spec: &Spec,
     listing: &Listing,
-    findings: &mut Findings,
+    findings: &mut Findings<'_>,
 ) -> Result<(), Stop> {
     let mut requested_audio = spec.audio.iter().flatten().filter(|audio| audio.codec != AudioCodec::Drop);
     let mut kept = Vec::new();
     for stream in streams.drain(..) {
-        let is_readable = listing.of(&stream).count > 0 && !["", "unknown"].contains(&stream.codec_name.as_str());
+        let is_readable = !["", "unknown"].contains(&stream.codec_name.as_str());
         let is_requested = requested_audio.clone().any(|audio| stream.number == u16::from(audio.track));
 
         // Every arm but the last drops the stream.
         match stream.codec_type.as_str() {
             "audio" if spec.audio.is_some() && !is_requested => {}
+            "audio" if listing.of(&stream).count == 0 => {
+                findings.defect(
+                    FailureCode::MissingAudio,
+                    &format!("{} is empty", stream.label()),
+                    "it was dropped",
+                )?;
+            }
             "audio" if !is_readable || stream.sample_rate() == 0 || stream.channels == 0 => {
-                let problem = format!("{} is empty or cannot be decoded", stream.label());
+                let problem = format!("{} cannot be decoded", stream.label());
                 findings.defect(FailureCode::AudioUnreadable, &problem, "it was dropped")?;
             }
             "video" if stream.is_video() && listing.of(&stream).count > 0 && stream.width == 0 => {
-                findings.warn(format!("dropped {}, whose format is unknown", stream.label()));
+                let message = format!("dropped {}, whose format is unknown", stream.label());
+                findings.loss(FailureCode::TrackDropped, message)?;
             }
             "subtitle" if spec.subtitle == Subtitle::Drop => {}
             // Drop timecode and chapter tracks without a warning, because the muxer recreates them from the metadata.
@@ -78,13 +86,13 @@ pub fn retain_usable(
 /// Lists the streams of the output in order. `video` is the one to encode.
 ///
 /// # Errors
-/// Fails with `unsupported_input` if there are too many, or with `audio_unreadable` in a `strict` job.
+/// Fails with `unsupported_input` if there are too many, or with `missing_audio` in a `strict` job.
 pub fn wanted<'a>(
     streams: &'a [Stream],
     video: &Stream,
     spec: &Spec,
     listing: &Listing,
-    findings: &mut Findings,
+    findings: &mut Findings<'_>,
 ) -> Result<Vec<Wanted<'a>>, Stop> {
     let position_in_spec =
         |stream: &Stream| spec.audio.iter().flatten().position(|audio| stream.number == u16::from(audio.track));
@@ -111,7 +119,7 @@ pub fn wanted<'a>(
                 let (preferred_codec, _) = choices[0];
                 if gaps.count > 0 && preferred_codec != AudioCodec::Copy {
                     let problem = format!("audio track {} has {}", stream.number, located(gaps, "gap"));
-                    findings.defect(FailureCode::AudioUnreadable, &problem, "silence was inserted")?;
+                    findings.defect(FailureCode::MissingAudio, &problem, "silence was inserted")?;
                 }
                 choices.into_iter().map(|choice| Role::Audio(encoding(stream, choice, spec, listing))).collect()
             }
@@ -171,7 +179,7 @@ pub fn negotiate(
     wanted: &[Wanted<'_>],
     spec: &Spec,
     try_mux: TryMux<'_>,
-    findings: &mut Findings,
+    findings: &mut Findings<'_>,
 ) -> Result<Vec<Track>, Stop> {
     let mut tracks: Vec<Track> = wanted.iter().map(Wanted::preferred).collect();
     if try_mux(&tracks)?.is_err() {
@@ -204,7 +212,13 @@ pub fn negotiate(
                 let detail = format!("ffmpeg cannot write {label} to `{container}` as requested: {error}");
                 return Err(Stop::failed(FailureCode::UnsupportedCodec, detail));
             }
-            findings.warn(format!("dropped {label}, which ffmpeg cannot write to `{container}`"));
+            let message = format!("dropped {label}, which ffmpeg cannot write to `{container}`");
+            // Players do not present data tracks and attachments, and cover art is not part of the programme.
+            if wanted.stream.is_video() || ["audio", "subtitle"].contains(&wanted.stream.codec_type.as_str()) {
+                findings.loss(FailureCode::TrackDropped, message)?;
+            } else {
+                findings.warn(message);
+            }
         }
         try_mux(&tracks)?.map_err(|error| error.into_stop(FailureCode::MuxFailed))?;
     }

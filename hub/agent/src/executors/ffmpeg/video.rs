@@ -1,6 +1,7 @@
 //! Builds the filters and the encoder options for a segment.
 
 use super::ffprobe::{Frame, SideData, Stream, ratio};
+use super::losses::is_rgb;
 use super::rate::Rate;
 use forge_adapters::ffmpeg::codec::{Container, Filter, VideoCodec, Word};
 use forge_adapters::ffmpeg::options::{self, Route};
@@ -27,9 +28,8 @@ pub struct Properties {
     /// The decoder to use instead of ffmpeg's default. It is set only if the default would ignore the video's alpha
     /// channel.
     pub decoder: Option<Word>,
-    /// Whether the encode converts RGB to YUV, which is known after the first stage's trial encode. ffmpeg then uses
-    /// the BT.601 matrix but does not record that in the output, so the agent has to.
-    pub is_from_rgb: bool,
+    /// The output's pixel format. `None` until the first stage's trial encode has determined it.
+    pub output_pix_fmt: Option<Word>,
     /// The output's (width, height) and its sample aspect ratio. `None` until the first stage's trial encode has
     /// determined them.
     pub geometry: Option<((u32, u32), (u32, u32))>,
@@ -47,7 +47,7 @@ impl Properties {
             light_level: side_data()
                 .find_map(|data| Some([data.get("max_content")?.as_u64()?, data.get("max_average")?.as_u64()?])),
             decoder: stream.alpha_decoder().and_then(Word::new),
-            is_from_rgb: false,
+            output_pix_fmt: None,
             geometry: None,
         }
     }
@@ -55,16 +55,46 @@ impl Properties {
     /// Returns the ffmpeg filters that give every frame the pixel format and colour properties of the source's first
     /// frame. They run before the deinterlacer.
     pub fn conform(&self) -> String {
-        let [range, matrix, primaries, transfer] = &self.colour;
+        let [mut range, mut matrix, primaries, transfer] = self.colour.each_ref().map(Word::as_str);
+        // Since release 7.1, ffmpeg carries the range and the matrix through a conversion. YUV frames would then be
+        // tagged `gbr`, and players would read their planes as green, blue and red. So RGB keeps its tags only if it
+        // stays RGB. The PNG decoder gives the tag `gbr` to grey frames too.
+        if is_rgb(self.pix_fmt.as_str()) {
+            if !self.output_pix_fmt.as_ref().is_some_and(|format| is_rgb(format.as_str())) {
+                range = "unknown";
+                matrix = "unknown";
+            }
+        } else if matrix == "gbr" {
+            matrix = "unknown";
+        }
         format!(
             "format={},setparams=range={range}:colorspace={matrix}:color_primaries={primaries}:color_trc={transfer}",
             self.pix_fmt
         )
     }
 
+    /// Returns whether the encode converts RGB to YUV. ffmpeg then uses the BT.601 matrix but does not record that in
+    /// the output, so the agent has to.
+    fn converts_rgb_to_yuv(&self) -> bool {
+        is_rgb(self.pix_fmt.as_str())
+            && self.output_pix_fmt.as_ref().is_some_and(|format| format.as_str().starts_with("yuv"))
+    }
+
+    /// Returns whether ffmpeg must be told to keep full-range YUV. For FFV1, it would otherwise convert the values to
+    /// limited range, which is not lossless. Only Matroska can record the range of FFV1.
+    fn must_keep_full_range(&self, spec: &Spec) -> bool {
+        let [range, ..] = &self.colour;
+        spec.video.codec == VideoCodec::Ffv1
+            && spec.container.is_matroska()
+            && !spec.video.is_resized()
+            && self.pix_fmt.as_str().starts_with("yuv")
+            && range.as_str() == "pc"
+    }
+
     /// Returns the ffmpeg filters that run after the deinterlacer: the job's own filters, and scaling to the output's
     /// size.
-    pub fn filters(&self, video: &Video) -> Vec<String> {
+    pub fn filters(&self, spec: &Spec) -> Vec<String> {
+        let video = &spec.video;
         let mut chain: Vec<String> = video.filters.iter().map(Filter::to_filtergraph).collect();
         // To ffmpeg, -2 means the even size that keeps the aspect ratio.
         chain.extend(match (video.width, video.height) {
@@ -75,8 +105,12 @@ impl Properties {
                 Some(format!("scale={w}:{h}:force_original_aspect_ratio=decrease:force_divisible_by=2"))
             }
         });
+        let keeps_full_range = self.must_keep_full_range(spec);
         if let Some(((width, height), (num, den))) = self.geometry {
-            chain.push(format!("scale={width}:{height},setsar=sar={num}/{den}:max=65535"));
+            let range = if keeps_full_range { ":out_range=pc" } else { "" };
+            chain.push(format!("scale={width}:{height}{range},setsar=sar={num}/{den}:max=65535"));
+        } else if keeps_full_range {
+            chain.push("scale=out_range=pc".into());
         }
         chain
     }
@@ -100,8 +134,11 @@ impl Properties {
         if let Some(format) = &args.pix_fmt {
             options.push(format!("-pix_fmt {format}"));
         }
-        if self.is_from_rgb {
+        if self.converts_rgb_to_yuv() {
             options.push("-colorspace smpte170m".into());
+        }
+        if self.must_keep_full_range(spec) {
+            options.push("-color_range pc".into());
         }
         options.extend(rate.options());
         if let Some(qp) = args.qp {

@@ -1,6 +1,7 @@
 //! Transcodes with the installed ffmpeg and compares the output with a single ffmpeg run.
 
 mod bitrates;
+mod colours;
 mod footprint;
 mod media_dir;
 mod options;
@@ -156,9 +157,10 @@ fn unreadable_inputs_and_references_are_rejected() {
         ("stream.sdp", FailureCode::InputIsAPlaylist),
         ("song.m4a", FailureCode::NoVideo),
     ] {
-        assert_eq!(failure(&dir, source, json!({"strict": true})).0, code, "{source}");
+        assert_eq!(failure(&dir, source, json!({})).0, code, "{source}");
     }
-    assert!(warned(&transcode(&dir, "half.mp4", json!({}), &[None]), "truncated"));
+    let waived = json!({"waive": ["input_damaged", "input_truncated"]});
+    assert!(warned(&transcode(&dir, "half.mp4", waived, &[None]), "truncated"));
 }
 
 #[test]

@@ -27,6 +27,13 @@ fn spec(codec: &str, container: &str) -> Value {
     json!({"video": {"codec": codec, "args": args, "cell_frames": 40}, "container": container})
 }
 
+/// Like [`spec`], for a source with corrupt packets.
+fn damaged_spec(codec: &str, container: &str) -> Value {
+    let mut spec = spec(codec, container);
+    spec["waive"] = json!(["audio_unreadable", "input_damaged"]);
+    spec
+}
+
 /// Returns the MD5 of each decoded frame.
 fn frames(dir: &MediaDir, name: &str) -> Vec<String> {
     dir.ffmpeg(&format!("-v quiet -i {name} -map 0:v:0 -fps_mode passthrough -f framemd5 list"));
@@ -54,7 +61,8 @@ fn joined_recordings_continue_without_a_gap() {
     // Like an advert in a broadcast, this part has another frame size and other colours.
     record(&dir, "b.ts", 1, 880, "-output_ts_offset 3600 -s 64x48 -colorspace bt709");
     join(&dir, &["a.ts", "b.ts", "a.ts"]);
-    let document = transcode(&dir, "joined.ts", spec("libx264", "mp4"), &[None]);
+    // The continuity counters jump at each join, which ffmpeg cannot tell from lost packets.
+    let document = transcode(&dir, "joined.ts", damaged_spec("libx264", "mp4"), &[None]);
     assert!(document["frames"] == 75 && warned(&document, "2 timestamp jumps"), "{document}");
     assert!(steps(&dir, "out").iter().all(|ms| (1..=120).contains(ms)), "timestamps are continuous");
     let seconds = dir.count("out", 0) as f64 / 48_000.0;
@@ -91,10 +99,10 @@ fn lost_packets_lose_only_their_own_frames() {
     // Remove three packets from the middle. Also remove the first eighth, so that the recording starts between
     // keyframes.
     dir.write("lost.ts", [&packets[packets.len() / 8..middle], &packets[middle + 3..]].concat().concat());
-    let document = transcode(&dir, "lost.ts", spec(EXACT, "mov"), &[None]);
+    let document = transcode(&dir, "lost.ts", damaged_spec(EXACT, "mov"), &[None]);
     assert_eq!(frames(&dir, "out"), frames(&dir, "lost.ts"));
     assert!(warned(&document, "undecodable") && warned(&document, "corrupt packet"), "{document}");
-    assert_eq!(strict_failure(&dir, "lost.ts", spec(EXACT, "mov")).0, FailureCode::InputDamaged);
+    assert_eq!(failure(&dir, "lost.ts", spec(EXACT, "mov")).0, FailureCode::InputDamaged);
 }
 
 #[test]
@@ -107,7 +115,7 @@ fn a_single_undecodable_frame_is_reported_where_packets_come_in_pairs() {
     for (codec, packet) in cases.into_iter().take(if is_full() { 3 } else { 1 }) {
         dir.ffmpeg(&format!("-f lavfi -i testsrc2=s=96x64:d=2 -c:v {codec} -g 25 -bf 0 whole.mkv"));
         dir.ffmpeg(&format!(r"-i whole.mkv -c copy -bsf:v noise=amount=eq(n\,{packet}) source.mkv"));
-        let document = transcode(&dir, "source.mkv", spec(EXACT, "mov"), &[None]);
+        let document = transcode(&dir, "source.mkv", damaged_spec(EXACT, "mov"), &[None]);
         assert!(document["frames"] == 49 && warned(&document, "decoding errors"), "{codec}: {document}");
     }
 }
@@ -126,7 +134,7 @@ fn audio_gaps_become_silence() {
         !is_audio(packet) || !(audio / 3..audio / 2).contains(&position)
     });
     dir.write("quiet.ts", kept.collect::<Vec<_>>().concat());
-    let document = transcode(&dir, "quiet.ts", spec(EXACT, "mov"), &[None]);
+    let document = transcode(&dir, "quiet.ts", damaged_spec(EXACT, "mov"), &[None]);
     assert!(warned(&document, "audio track 0 has 1 gap"), "{document}");
     let seconds = dir.count("out", 0) as f64 / 48_000.0;
     assert!((seconds - 3.0).abs() < 0.1, "{seconds} s");

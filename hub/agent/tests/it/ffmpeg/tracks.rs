@@ -60,6 +60,9 @@ fn other_containers_keep_what_they_can_and_warn_about_the_rest() {
         .take(if is_full() { 2 } else { 1 })
     {
         spec["downmix"] = json!("stereo");
+        let (code, detail) = failure(&dir, "source.mkv", spec.clone());
+        assert!(code == FailureCode::TrackDropped && detail.contains("subtitle track 1"), "{code}: {detail}");
+        spec["waive"] = json!(["track_dropped"]);
         let document = transcode(&dir, "source.mkv", spec, &[None]);
         let found = dir.probe("out", "stream=codec_name").join(" ").replace("codec_name=", "");
         assert!(found.starts_with(codecs), "{found}");
@@ -98,7 +101,7 @@ fn the_trial_rejects_what_ffmpeg_would() {
 
 #[test]
 #[ignore = "encodes real videos"]
-fn lossless_output_has_the_pixels_of_the_source_or_a_warning() {
+fn lossless_output_has_the_pixels_of_the_source_or_is_refused() {
     let Some(dir) = MediaDir::open() else { return };
     let clip = "-f lavfi -i testsrc=s=64x48:r=10:d=0.3";
     dir.ffmpeg(&format!(
@@ -112,12 +115,16 @@ fn lossless_output_has_the_pixels_of_the_source_or_a_warning() {
     let ffv1 = json!({"codec": "ffv1"});
     let x264 = json!({"args": {"lossless": true}});
     let cases =
-        [("full.mp4", &ffv1, true), ("rgb.mov", &x264, false), ("rgb.mov", &ffv1, true), ("jpeg.avi", &ffv1, false)];
+        [("full.mp4", &ffv1, true), ("rgb.mov", &x264, false), ("rgb.mov", &ffv1, true), ("jpeg.avi", &ffv1, true)];
     for (source, video, must_be_exact) in cases.into_iter().take(if is_full() { 4 } else { 2 }) {
-        let document = transcode(&dir, source, json!({"video": video}), &[None]);
-        let is_exact = pixels("out") == pixels(source);
-        assert!(is_exact || !must_be_exact, "{source}");
-        assert_eq!(warned(&document, "not lossless"), !is_exact, "{source}: {document}");
+        let mut spec = json!({"video": video});
+        if !must_be_exact {
+            assert_eq!(failure(&dir, source, spec.clone()).0, FailureCode::NotLossless, "{source}");
+            spec["waive"] = json!(["not_lossless"]);
+        }
+        let document = transcode(&dir, source, spec, &[None]);
+        assert_eq!(pixels("out") == pixels(source), must_be_exact, "{source}");
+        assert_eq!(warned(&document, "not lossless"), !must_be_exact, "{source}: {document}");
     }
 }
 
@@ -130,7 +137,10 @@ fn the_range_warning_appears_only_if_the_levels_change() {
         dir.ffmpeg(&format!("-i {name} -frames:v 1 -pix_fmt rgb24 -f rawvideo raw"));
         dir.read("raw")[0]
     };
-    for spec in [json!({"video": {"height": 24}}), json!({"video": {"codec": "ffv1"}, "container": "mov"})] {
+    let mut untagged = json!({"video": {"codec": "ffv1"}, "container": "mov"});
+    assert_eq!(failure(&dir, "full.mp4", untagged.clone()).0, FailureCode::ColoursLost);
+    untagged["waive"] = json!(["colours_lost"]);
+    for spec in [json!({"video": {"height": 24}}), untagged] {
         let document = transcode(&dir, "full.mp4", spec, &[None]);
         assert_eq!(warned(&document, "full-range"), level("out").abs_diff(0xe0) > 8, "{document}");
     }
