@@ -23,3 +23,11 @@ install_tools() {
         step 15 'tools' tests/install-tools || true
     fi
 }
+
+# newest_ffmpeg_tests: repeats the tests of a video's colours with the ffmpeg that tests/install-tools takes from conda-forge.
+newest_ffmpeg_tests() {
+    local bin
+    bin=$(realpath -m "${CARGO_TARGET_DIR:-target}/tools/ffmpeg-newest/bin")
+    [ -x "$bin/ffmpeg" ] || { tests/support/skip 'run tests/install-tools for the newest ffmpeg'; return; }
+    step 15 'colours with the newest ffmpeg' env PATH="$bin:$PATH" cargo test --workspace --locked --test it ffmpeg::colours
+}
