@@ -404,7 +404,8 @@ pub struct TaskColumn {
     pub source: ColumnSource,
     #[schema(example = "rate")]
     pub name: String,
-    /// Whether all values that are not missing are numbers or, for a parameter, strings that hold one.
+    /// Whether all values that are not missing are numbers, or strings that hold one. A field is such a string only if
+    /// JSON cannot hold its number, as with `Infinity`.
     pub numeric: bool,
 }
 

@@ -26,6 +26,7 @@ INTEGER_BITS_MAX = 256
 NUMBER_PROTOCOL = 3
 
 _NOT_SCALAR = object()
+_TOO_LONG = b'\n{"fields_omitted":"the dictionary exceeds 4 KiB"}'
 _FALLBACK_NAMES = tuple(f"arg{position}" for position in range(ARGUMENTS_MAX))
 _encode = json.JSONEncoder(separators=(",", ":")).encode
 
@@ -87,7 +88,7 @@ def dump(job: Any, value: Any) -> list[Any]:
     elif issubclass(type(value), dict) and len(value) <= BYTES_MAX:
         fields = {name: _as_scalar(field) for name, field in dict.items(value)}
         if all(type(name) is str and field is not _NOT_SCALAR for name, field in fields.items()):
-            caption = _json_line(fields)
+            caption = _json_line(fields) or (_TOO_LONG if fields else b"")
     return [*type(job).dump(job, value), caption]
 
 

@@ -32,6 +32,8 @@ T = TypeVar("T")
 STDERR_BYTES_MAX = 2000
 CAUSES_MAX = 5
 CANCELLED_TASKS_MAX = 4096
+#: How the hub writes the floats that JSON lacks.
+_NON_FINITE = ("NaN", "Infinity", "-Infinity")
 #: Text that loses nothing as a number: no leading zeros, and no more digits than a float holds.
 _NUMBER = re.compile(r"-?(0|[1-9]\d{0,14})(\.\d+)?([eE][-+]?\d{1,2})?")
 
@@ -251,6 +253,9 @@ class TaskJob(Job[T]):
         copied = {name: row.get(name) for name in ("task", "params", "fields", "phase", "live", "attempt", *_COLUMNS)}
         values: dict[str, Any] = copied | {
             "_listed": row["outputs"] if len(row["outputs"]) == row["output_count"] else None
+        }
+        values["fields"] = {
+            name: float(value) if value in _NON_FINITE else value for name, value in (values["fields"] or {}).items()
         }
         return Task(**values, _job=self._core)
 

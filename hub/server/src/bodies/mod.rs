@@ -25,4 +25,4 @@ pub use live::live_usage;
 pub use pool::{pool, pool_warnings};
 pub use project::{blob, key, project, project_retention, providers_of_user, quota};
 pub use task::{attempt_failure, task, task_failure, task_remedies, task_result};
-pub use usage::usage;
+pub use usage::{Coverage, usage};

@@ -30,7 +30,6 @@ pub fn task(tasks: &TaskList, number: u32, values: Vec<String>, row: Option<&Tas
         let mean = |total: u64| total / row.batch.count();
         task.value_bytes = result.value.as_ref().map(TaskValue::bytes).map(mean);
         task.exit_code = result.exit_code();
-        task.fields = result.parsed_fields();
         task.duration_ms = Some(mean(result.duration_ms));
         task.cpu_ms = Some(mean(result.cpu_ms));
         task.peak_memory_bytes = result.sampled_memory_bytes();

@@ -317,8 +317,8 @@ fn hostile_results_are_rejected() {
         assert_eq!(job.check(0, &result), bits, "{:.300}", format!("{result:?}"));
     }
     let bytes = honest.encode();
-    // The last four bytes are optional fields that the stored results of release 0.1 lack.
-    for length in 0..bytes.len() - 4 {
+    // The last five bytes are optional fields that the stored results of release 0.1 lack.
+    for length in 0..bytes.len() - 5 {
         assert_eq!(Command.check_result(&job.spec, &job.plan.body, 0, &bytes[..length]), CHECK_DECODE);
     }
 }

@@ -14,6 +14,7 @@ pub mod fields;
 mod folders;
 mod grid;
 pub mod in_place;
+mod last_line;
 mod links;
 pub mod manifest;
 mod needs;
@@ -45,6 +46,9 @@ pub use contents::{CallHasher, CallSum, CallSums};
 pub use fields::{TASKS_MAX, VALUES_MAX, is_name};
 pub use forge_contract::adapter::{EntryKind, ExecutionModel, Parameter, Slice, TreeEntry};
 pub use grid::Grid;
+pub use last_line::{
+    FIELDS_BYTES_MAX, LAST_LINE_BYTES_MAX, exact_fields, fields_of, has_unreported_fields, last_line, number_of_field,
+};
 pub use manifest::InputFile;
 pub use options::{LOG_BYTES_MAX, TIME_LIMIT_MAX, TaskOptions, WRITABLE, is_volume_name};
 pub use outputs::Outputs;
@@ -57,9 +61,7 @@ pub use stored::check_stored;
 pub use table::{TABLE_BYTES_MAX, Table};
 pub use task_input::{TaskInput, TaskPath};
 pub use task_list::TaskList;
-pub use task_result::{
-    EarlierCalls, FIELDS_BYTES_MAX, INLINE_VALUE_BYTES_MAX, Log, Outcome, TaskResult, TaskValue, fields_of,
-};
+pub use task_result::{EarlierCalls, INLINE_VALUE_BYTES_MAX, Log, Outcome, TaskResult, TaskValue};
 pub(crate) use tasks::task_seed;
 pub use tasks::{Tasks, number};
 pub use template::{Unknown, escape_braces};

@@ -1,5 +1,6 @@
 //! What an agent reports about a task whose program has run.
 
+use super::last_line::exact_fields;
 use super::path::PATH_BYTES_MAX;
 use super::undeclared::Discarded;
 use super::{CallSums, Outputs, Slice};
@@ -13,16 +14,11 @@ use forge_spec::{encoding, extensible};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-/// Maximum length of [`TaskResult::fields`].
-pub const FIELDS_BYTES_MAX: usize = 4096;
 /// Maximum size of a [`TaskValue::Inline`].
 pub const INLINE_VALUE_BYTES_MAX: usize = 256;
 /// If the last Python call of a batch took longer than this, it is recorded separately, with its own measurements.
 /// Otherwise it can share one record with the batch's earlier calls.
 const SHARED_ROW_MS_MAX: u64 = 100;
-/// Maximum nesting depth of the JSON object that a task prints as its last line (its fields). JSON parsers limit the
-/// depth of the responses that contain that object.
-const FIELDS_DEPTH_MAX: usize = 32;
 
 /// What was kept of stdout or stderr.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -189,7 +185,8 @@ pub struct TaskResult {
     pub peak_memory_bytes: u64,
     /// The task's memory limit, or 0 if there was none.
     pub memory_limit_bytes: u64,
-    /// The JSON object that the program printed as its last line of stdout, if any. See [`fields_of`].
+    /// The JSON object that the program printed as its last line of stdout, if any. See
+    /// [`fields_of`](super::fields_of).
     pub fields: Option<String>,
     /// What was kept of the program's stdout, or `None` if it wrote nothing there.
     pub stdout: Option<Log>,
@@ -214,6 +211,9 @@ pub struct TaskResult {
     /// has not compared stdout.
     #[serde(deserialize_with = "extensible::appended")]
     pub is_stdout_a_log: bool,
+    /// Whether `fields` lacks some or all of the JSON object on the last line of stdout.
+    #[serde(deserialize_with = "extensible::appended")]
+    pub has_unreported_fields: bool,
 }
 
 /// The calls of a batch before its last. They have succeeded, because a batch ends with the first call that fails or is
@@ -322,6 +322,7 @@ impl TaskResult {
         TaskResult {
             outcome,
             fields: None,
+            has_unreported_fields: false,
             outputs: Outputs::default(),
             value: None,
             discarded: Discarded::default(),
@@ -385,7 +386,7 @@ impl TaskResult {
     }
 
     /// Returns what a command has printed, unless that is only a log.
-    pub(super) fn produced_stdout(&self) -> Option<Log> {
+    pub fn produced_stdout(&self) -> Option<Log> {
         if self.is_stdout_a_log { None } else { self.command_stdout() }
     }
 
@@ -402,56 +403,14 @@ impl TaskResult {
     /// Returns the JSON object that the program printed as its last line of stdout, or an empty object if there is
     /// none.
     pub fn parsed_fields(&self) -> Map<String, Value> {
-        self.fields.as_deref().and_then(parse_fields).unwrap_or_default()
+        self.fields.as_deref().and_then(exact_fields).unwrap_or_default()
     }
-}
-
-/// Returns [`TaskResult::fields`]: the last non-blank line of `stdout`, if it is a JSON object that is small enough.
-///
-/// `stdout` may be just the end of the stream, if it starts at a line or has twice [`FIELDS_BYTES_MAX`]. `NaN` and
-/// `Infinity`, which Python writes although they are not JSON, become `null`.
-pub fn fields_of(stdout: &[u8]) -> Option<String> {
-    let line = stdout.trim_ascii_end().rsplit(|byte| matches!(byte, b'\n' | b'\r')).next()?.trim_ascii_start();
-    let mut rest = core::str::from_utf8(line).ok()?;
-    if !rest.starts_with('{') || rest.len() > FIELDS_BYTES_MAX {
-        return None;
-    }
-    let mut fields = String::new();
-    let mut is_quoted = false;
-    let mut is_escaped = false;
-    while let Some(next) = rest.chars().next() {
-        let non_finite = ["NaN", "Infinity", "-Infinity"].into_iter().find(|word| !is_quoted && rest.starts_with(word));
-        let (token, after) = rest.split_at(non_finite.map_or(next.len_utf8(), str::len));
-        fields.push_str(if non_finite.is_some() { "null" } else { token });
-        if next == '"' && !is_escaped {
-            is_quoted = !is_quoted;
-        }
-        is_escaped = next == '\\' && !is_escaped;
-        rest = after;
-    }
-    parse_fields(&fields)?;
-    Some(fields)
-}
-
-/// Parses a JSON object, unless it is too long or too deeply nested.
-pub(super) fn parse_fields(text: &str) -> Option<Map<String, Value>> {
-    fn depth(value: &Value) -> usize {
-        match value {
-            Value::Array(items) => 1 + items.iter().map(depth).max().unwrap_or(0),
-            Value::Object(fields) => 1 + fields.values().map(depth).max().unwrap_or(0),
-            _ => 0,
-        }
-    }
-    if text.len() > FIELDS_BYTES_MAX {
-        return None;
-    }
-    let fields: Map<String, Value> = serde_json::from_str(text).ok()?;
-    if fields.values().all(|value| depth(value) < FIELDS_DEPTH_MAX) { Some(fields) } else { None }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::command::FIELDS_BYTES_MAX;
     use alloc::vec;
     use forge_contract::adapter::{EntryKind, TreeEntry};
     use forge_event::Digest;
@@ -485,6 +444,7 @@ mod tests {
             kept_stdout: Some(kept.digest),
             deleted: Discarded { names: vec![long()], unnamed_count: u32::MAX },
             is_stdout_a_log: true,
+            has_unreported_fields: true,
         };
         assert!(result.encode().len() <= INLINE_BYTES_MAX, "{}", result.encode().len());
     }
@@ -493,19 +453,5 @@ mod tests {
     fn task_without_a_sample_has_no_peak_memory() {
         let peak = |peak_memory_bytes| TaskResult { peak_memory_bytes, ..TaskResult::default() }.sampled_memory_bytes();
         assert_eq!([0, 7].map(peak), [None, Some(7)]);
-    }
-
-    #[test]
-    fn fields_come_from_the_last_line_only() {
-        let python = br#"epoch 1
-{"loss": NaN, "note": "NaN \" NaN", "low": -Infinity}
-
-"#;
-        assert_eq!(fields_of(python).as_deref(), Some(r#"{"loss": null, "note": "NaN \" NaN", "low": null}"#));
-        let long = format!("{{\"a\":\"{}\"}}", "x".repeat(FIELDS_BYTES_MAX));
-        let deep = format!("{{\"a\":{}{}}}", "[".repeat(40), "]".repeat(40));
-        for stdout in ["", "{\"a\":1}\ndone\n", "[1]", "{'a': 1}", &long, &deep] {
-            assert_eq!(fields_of(stdout.as_bytes()), None, "{stdout}");
-        }
     }
 }

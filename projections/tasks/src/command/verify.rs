@@ -1,7 +1,8 @@
 //! Checks of a task's result. Nobody can tell what a program should have produced, so they only make sure that the
 //! result has the form that its spec asks for, and is safe to store, to show and to save.
 
-use super::task_result::{INLINE_VALUE_BYTES_MAX, Log, Outcome, TaskResult, TaskValue, parse_fields};
+use super::last_line::are_valid_fields;
+use super::task_result::{INLINE_VALUE_BYTES_MAX, Log, Outcome, TaskResult, TaskValue};
 use super::tasks::PlanHead;
 use super::{EntryKind, Outputs, Pattern, Slice, TREE_ENTRIES_MAX, TreeEntry, tree};
 use alloc::vec::Vec;
@@ -55,7 +56,7 @@ pub(crate) fn check_limits(result: &TaskResult, log_limit_bytes: u64) -> u32 {
     unless(
         outcome_text_fits && paths_fit && value_fits && result.stdout.iter().chain(&result.stderr).all(log_fits),
         CHECK_SIZE,
-    ) | unless(result.fields.as_deref().is_none_or(|fields| parse_fields(fields).is_some()), CHECK_FIELDS)
+    ) | unless(result.fields.as_deref().is_none_or(are_valid_fields), CHECK_FIELDS)
         | unless(result.slices().all(|slice| slice.offset.checked_add(slice.bytes).is_some()), CHECK_SLICE)
         | unless(result.discarded.is_valid() && result.deleted.is_valid(), CHECK_PATH)
         | unless(are_disjoint(result.slices()), CHECK_SLICE)

@@ -315,8 +315,9 @@ impl Executor for Commands {
         if let Ok(result) = &concluded {
             denials::explain(isolation, &result.outcome, &logs)?;
         }
-        let fields = fields(logs.of(Stream::Stdout))?;
-        Ok(TaskResult { fields, memory_limit_bytes: reserved.memory_bytes, ..concluded? }.encode())
+        let (fields, has_unreported_fields) = fields(logs.of(Stream::Stdout))?;
+        Ok(TaskResult { fields, has_unreported_fields, memory_limit_bytes: reserved.memory_bytes, ..concluded? }
+            .encode())
     }
 }
 
@@ -419,8 +420,9 @@ pub(super) fn writable_folders<'p>(shared: &[InputFile], paths: impl Iterator<It
     paths.flat_map(|path| runner::parents(path).chain([path])).filter(is_shared_folder).map(String::from).collect()
 }
 
-/// Returns the JSON object in the last line of `stdout`, if there is one.
-fn fields(stdout: &Log) -> Result<Option<String>, Fault> {
+/// Returns the JSON object in the last line of `stdout`, if there is one, and whether that line has more than could be
+/// returned.
+fn fields(stdout: &Log) -> Result<(Option<String>, bool), Fault> {
     let mut offset = stdout.written().saturating_sub(2 * FIELDS_BYTES_MAX as u64).max(stdout.omitted().end);
     let is_cut = offset > 0;
     let mut tail = Vec::new();
@@ -432,5 +434,7 @@ fn fields(stdout: &Log) -> Result<Option<String>, Fault> {
     // If `tail` is not the whole log, skip its first line. That line may be incomplete, and its remainder could be
     // mistaken for a JSON object.
     let start = if is_cut { tail.iter().position(|byte| b"\r\n".contains(byte)).unwrap_or(tail.len()) } else { 0 };
-    Ok(command::fields_of(&tail[start..]))
+    let fields = command::fields_of(&tail[start..]);
+    let has_unreported_fields = command::has_unreported_fields(&tail, fields.as_deref());
+    Ok((fields, has_unreported_fields))
 }

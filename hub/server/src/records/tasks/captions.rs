@@ -2,7 +2,8 @@
 //! tasks displays.
 //!
 //! A caption is a line of JSON after the end of a pickle. Captions are only for display, so a call whose caption is
-//! malformed or cannot be read has empty cells.
+//! malformed or cannot be read has empty cells. The fields of a command that its agent could not report in full are read
+//! here too, from the end of its log.
 
 use crate::bodies;
 use crate::handle::Hub;
@@ -11,16 +12,20 @@ use forge_event::{Digest, FailureCode, JobId, ShardIndex};
 use forge_projections::TaskRow;
 use forge_projections::adapter::{Blobs, Fault};
 use forge_projections::jobs::patched_spec;
-use forge_tasks::command::{FIELDS_BYTES_MAX, TaskValue, fields_of};
+use forge_tasks::command::{
+    FIELDS_BYTES_MAX, LAST_LINE_BYTES_MAX, Log, TaskValue, exact_fields, last_line, number_of_field,
+};
 use forge_tasks::python::record::HEADER_BYTES;
 use forge_tasks::python::{Source, Spec};
-use serde_json::{Map, Number, Value};
+use serde_json::{Map, Value};
 use std::ops::Range;
 
 /// How much of a blob is read at a time.
 const BUFFER_BYTES: u64 = 16 << 10;
 /// Captions in a larger blob are ignored, because this node may have to fetch all of it.
 const BLOB_BYTES_MAX: u64 = 256 << 20;
+/// The only field of a task whose last line could not be read in full. Its value says why.
+const OMITTED_FIELD: &str = "fields_omitted";
 /// The size in bytes of an offset or a length in the blobs that hold the calls' arguments and return values.
 const WORD_BYTES: u64 = 8;
 
@@ -82,16 +87,45 @@ impl<'a> Captions<'a> {
         Some(arguments)
     }
 
+    /// Returns the fields that a task's agent has not reported exactly, if there are any.
+    pub fn fields(&mut self, row: &TaskRow) -> Option<Map<String, Value>> {
+        let result = bodies::task_result(row)?;
+        match result.value {
+            Some(value) => self.returned(row, value),
+            None => self.printed(result.produced_stdout()?),
+        }
+    }
+
+    /// Returns the JSON object on the last line of a command's log. If that line is too long, or the log has lost its
+    /// start, the only field says so.
+    fn printed(&mut self, log: Log) -> Option<Map<String, Value>> {
+        let end = log.kept.offset + log.kept.bytes;
+        // Twice the limit leaves room for the line break before the line, and for blank lines after it.
+        let tail_bytes = (log.kept.bytes - log.omitted_at).min(2 * LAST_LINE_BYTES_MAX as u64);
+        let source = Source::Blob(log.kept.digest);
+        let omitted = |why: &str| Some(Map::from_iter([(OMITTED_FIELD.into(), why.into())]));
+        let Some(tail) = self.values.read(&source, end - tail_bytes..end) else {
+            return omitted("the log cannot be read");
+        };
+        let line = last_line(tail);
+        if line.len() > LAST_LINE_BYTES_MAX {
+            omitted("the last line exceeds 64 KiB")
+        } else if tail_bytes < log.written_bytes() && line.len() == tail.trim_ascii().len() {
+            omitted("the log has lost the start of the last line")
+        } else {
+            exact_fields(str::from_utf8(line).ok()?)
+        }
+    }
+
     /// Returns the named fields that summarise a Python call's return value in the table of tasks. Returns `None` if
     /// the call failed, if its job has secrets, or if there is no readable summary.
-    pub fn fields(&mut self, row: &TaskRow) -> Option<Map<String, Value>> {
+    fn returned(&mut self, row: &TaskRow, value: TaskValue) -> Option<Map<String, Value>> {
         let (job, task) = row.ran_as();
         self.load_calls(job, task)?;
         // An agent does not mask secrets in a return value, which includes its caption.
         if !row.has_succeeded || !self.calls.as_ref()?.spec.options.secrets.is_empty() {
             return None;
         }
-        let value = bodies::task_result(row)?.value?;
         let value_bytes = value.bytes();
         let (source, mut offset) = match value {
             TaskValue::Inline(bytes) => (Source::Inline { bytes }, 0),
@@ -165,14 +199,19 @@ impl BufferedBlob<'_> {
     fn caption(&mut self, source: &Source, range: Range<u64>) -> Option<Map<String, Value>> {
         let start = range.start.max(range.end.saturating_sub(FIELDS_BYTES_MAX as u64 + 1));
         let line = self.read(source, start..range.end)?.rsplit(|byte| *byte == b'\n').next()?;
-        if let Ok(number) = serde_json::from_slice::<Number>(line) {
-            return Some(Map::from_iter([("result".to_string(), Value::Number(number))]));
-        }
-        serde_json::from_str(&fields_of(line)?).ok()
+        // A lone number is written as Python prints it.
+        let number = match str::from_utf8(line).ok()? {
+            object if object.starts_with('{') => return exact_fields(object),
+            "inf" => "Infinity",
+            "-inf" => "-Infinity",
+            "nan" => "NaN",
+            number => number,
+        };
+        let fields = exact_fields(&format!("{{\"result\":{number}}}"))?;
+        if fields.len() == 1 && number_of_field(&fields["result"]).is_some() { Some(fields) } else { None }
     }
 
-    /// Returns the bytes of `source` in `range`, which may be at most [`BUFFER_BYTES`] long. Returns `None` if they
-    /// cannot be read.
+    /// Returns the bytes of `source` in `range`, or `None` if they cannot be read.
     fn read<'s>(&'s mut self, source: &'s Source, range: Range<u64>) -> Option<&'s [u8]> {
         let digest = match source {
             Source::Inline { bytes } => return bytes.get(range.start as usize..range.end as usize),
@@ -181,7 +220,7 @@ impl BufferedBlob<'_> {
         let is_buffered = self.start <= range.start && range.end <= self.start + self.bytes.len() as u64;
         if self.digest != Some(digest) || (self.is_readable && !is_buffered) {
             self.digest = Some(digest);
-            let filled = self.fill(&digest, range.start);
+            let filled = self.fill(&digest, range.clone());
             self.is_readable = filled.is_ok();
             self.has_gaps |=
                 filled.is_err_and(|fault| !matches!(fault.code, FailureCode::BlobMissing | FailureCode::BlobLost));
@@ -192,15 +231,15 @@ impl BufferedBlob<'_> {
         self.bytes.get((range.start - self.start) as usize..range.end.checked_sub(self.start)? as usize)
     }
 
-    /// Reads from `start` on. The buffer stays empty if the blob is too large.
-    fn fill(&mut self, digest: &Digest, start: u64) -> Result<(), Fault> {
+    /// Reads `range`, and what follows if there is room. The buffer stays empty if the blob is too large.
+    fn fill(&mut self, digest: &Digest, Range { start, end }: Range<u64>) -> Result<(), Fault> {
         let blob_bytes = self.blobs.bytes(digest)?;
         self.start = start;
         self.bytes.clear();
         if blob_bytes > BLOB_BYTES_MAX || start >= blob_bytes {
             return Ok(());
         }
-        self.bytes.resize((blob_bytes - start).min(BUFFER_BYTES) as usize, 0);
+        self.bytes.resize((blob_bytes - start).min(BUFFER_BYTES.max(end.saturating_sub(start))) as usize, 0);
         self.blobs.read(digest, start, &mut self.bytes)
     }
 }

@@ -124,7 +124,13 @@ impl Column {
             Column::Argument(name) => rows.arguments(entry).get(name).and_then(Value::as_str).and_then(Key::parameter),
             Column::Field(name) => rows.fields(entry).get(name).and_then(|value| match value {
                 Value::Null => None,
-                Value::Number(number) => number.as_f64().map(Key::number),
+                _ if let Some(number) = forge_tasks::command::number_of_field(value) => {
+                    if number.is_nan() {
+                        None
+                    } else {
+                        Some(Key::number(number))
+                    }
+                }
                 Value::String(text) => Some(Key::text(text)),
                 other => Some(Key::text(&other.to_string())),
             }),

@@ -359,12 +359,17 @@ impl<'a> Rows<'a> {
         (self.read_arguments)(job, task).unwrap_or_default()
     }
 
-    /// Returns a task's result fields for display: those that its agent has reported or, for a Python call without any,
-    /// the summary of its return value.
+    /// Returns a task's result fields for display. They are those that its agent has reported, unless its log or the
+    /// summary of its return value has more.
     pub(super) fn fields(self, entry: &Entry) -> Cells {
-        let reported = entry.result().unwrap_or_default().parsed_fields();
+        let result = entry.result().unwrap_or_default();
+        let reported = result.parsed_fields();
+        // An agent reports a number that is not finite as `null`.
+        let may_lack_values = reported.is_empty() || reported.values().any(Value::is_null);
         match &entry.row {
-            Some(row) if reported.is_empty() && self.table.has_calls() => (self.read_fields)(row).unwrap_or_default(),
+            Some(row) if result.has_unreported_fields || self.table.has_calls() && may_lack_values => {
+                (self.read_fields)(row).unwrap_or(reported)
+            }
             _ => reported,
         }
     }
@@ -469,9 +474,7 @@ impl<'a> Rows<'a> {
         let values = self.values(entry.task)?;
         let mut task = bodies::task(tasks, entry.task, values.clone(), entry.row.as_ref());
         task.params.extend(self.arguments(entry));
-        if task.fields.is_empty() {
-            task.fields = self.fields(entry);
-        }
+        task.fields = self.fields(entry);
         if (1..=outputs_max).contains(&(task.output_count as usize)) {
             task.set_outputs(tasks, &values, self.outputs(entry)?);
         }

@@ -233,7 +233,8 @@ impl Tally {
         let field = self.fields.entry(name).or_insert(Field { first_use: place, is_numeric: None });
         field.first_use = field.first_use.min(place);
         if *value != Value::Null {
-            field.is_numeric = Some(field.is_numeric != Some(false) && value.is_number());
+            field.is_numeric =
+                Some(field.is_numeric != Some(false) && forge_tasks::command::number_of_field(value).is_some());
         }
     }
 }
