@@ -138,3 +138,17 @@ async fn deleting_a_job_frees_its_owners_storage_and_keeps_their_cpu_time() {
     let hers = own_row(&anna).await;
     assert_eq!(json!([hers["storage_bytes"], hers["cpu_ms"]]), json!([6, 0.0]));
 }
+
+#[tokio::test]
+async fn operator_sees_the_totals_of_other_projects_and_a_member_does_not() {
+    let cluster = LocalCluster::start().await;
+    let admin = cluster.client();
+    let lab = admin.post("/v1/projects", json!({"name": "lab"})).await.is(201).text("id");
+    let anna = member(&admin, "lab", "anna").await;
+    put_blob(&anna, &Digest::of(b"tracks").to_string(), b"tracks".into()).await;
+
+    let others = usage(&admin).await["other_projects"].clone();
+    assert_eq!(json!([others[0]["id"], others[0]["name"], others[0]["storage_bytes"]]), json!([lab, "lab", 6]));
+    assert_eq!(usage(&anna).await["other_projects"], json!([]));
+    assert_eq!(admin.get("/v1/usage?project=lab").await.is(200).json()["other_projects"], json!([]));
+}

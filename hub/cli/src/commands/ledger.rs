@@ -174,6 +174,12 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
                         "Providers earn {}%, which is held for {held_for} before it can be paid out.\n",
                         prices.provider_percent
                     ));
+                    output::out(&format!(
+                        "The rest pays for spot checks of {}% of the results. A new agent is checked more often, \
+                         until {} checks in a row have passed.\nIf a project's checks cost more than that rest, the \
+                         checked agent and the checking agent each pay half of the shortfall from their earnings.\n",
+                        prices.spot_check_percent, prices.trusted_after
+                    ));
                 }
             }
         }

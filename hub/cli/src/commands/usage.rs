@@ -25,10 +25,11 @@ const EXPORTED: &[Column<UserUsage>] = &[
 pub async fn run(session: &Session) -> CommandResult {
     let usage: Body<ProjectUsage> = session.client.get("/v1/usage").await?;
     if session.global.format.is_table() {
-        let sections = [vec![free(&usage)], agents(&usage), users(&usage), waiting(&usage)];
+        let sections = [vec![free(&usage)], agents(&usage), users(&usage), other_projects(&usage), waiting(&usage)];
         output::out(&join(sections.iter().filter(|lines| !lines.is_empty()), "\n", |lines| lines.join("\n") + "\n"));
     } else {
-        output::list(session.global.format, &usage, &usage.users, EXPORTED);
+        let rows = [&usage.users[..], &usage.other_projects].concat();
+        output::list(session.global.format, &usage, &rows, EXPORTED);
     }
     Ok(0)
 }
@@ -62,21 +63,30 @@ fn agents(usage: &ProjectUsage) -> Vec<String> {
 
 /// Renders a table of the users' current and past usage, with a last row for work from outside the project.
 fn users(usage: &ProjectUsage) -> Vec<String> {
+    let other_work = if usage.other_work.cpus > 0 { Some(usage.other_work) } else { None };
+    totals(usage, "USER", &usage.users, other_work)
+}
+
+/// Renders a table of the usage of the other projects that the API key sees.
+fn other_projects(usage: &ProjectUsage) -> Vec<String> {
+    totals(usage, "OTHER PROJECT", &usage.other_projects, None)
+}
+
+/// Renders a table of current and past usage, whose first column has the heading `owner`.
+fn totals(usage: &ProjectUsage, owner: &str, owners: &[UserUsage], other_work: Option<Resources>) -> Vec<String> {
     let measure_headings = Vec::from_iter(usage.measures().map(|measure| measure.name().to_uppercase()));
     let totals = ["CPU-HOURS (30 D)", "ALL TIME", "STORAGE"];
-    let heading = ["USER"].into_iter().chain(measure_headings.iter().map(String::as_str)).chain(totals);
+    let heading = [owner].into_iter().chain(measure_headings.iter().map(String::as_str)).chain(totals);
     let start_row = |name: String, in_use: Resources| {
         Vec::from_iter([name].into_iter().chain(usage.measures().map(|measure| measure.show(in_use))))
     };
     let mut rows = Vec::new();
-    for user in &usage.users {
+    for user in owners {
         let mut row = start_row(format!("{}{}", user.name, if user.removed { " (removed)" } else { "" }), user.in_use);
         row.extend([cpu_hours(user.recent_cpu_ms), cpu_hours(user.cpu_ms), bytes(user.storage_bytes)]);
         rows.push(row);
     }
-    if usage.other_work.cpus > 0 {
-        rows.push(start_row("(other work)".into(), usage.other_work));
-    }
+    rows.extend(other_work.map(|in_use| start_row("(other work)".into(), in_use)));
     table(heading.collect(), rows, 0, "more user")
 }
 

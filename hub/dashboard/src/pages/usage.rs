@@ -28,6 +28,7 @@ pub async fn show(session: Session) -> PageResult {
         (capacity(&usage))
         (waiting(&session, &usage, usize::MAX))
         (users(&usage, None))
+        (other_projects(&usage))
         (machines(&usage, usize::MAX))
     };
     Ok(layout::page(&session, Page { title: "Usage", tab: "/", command: "forge usage", is_live: true, main }))
@@ -200,6 +201,33 @@ pub fn users(usage: &ProjectUsage, rows_max: Option<usize>) -> Html {
             div class="row between" { h2 { "Users" } @if !is_full { (link("/usage", "All usage")) } }
             (table(&columns, rows))
             (more_link((usage.users.len() - shown.len()) as u64, "more user", "/usage#users"))
+        }
+    }
+}
+
+/// Renders the totals of the other projects that the viewer may see, or nothing if there are none.
+fn other_projects(usage: &ProjectUsage) -> Html {
+    let columns = [
+        ("Project", ""),
+        ("CPUs", "num"),
+        ("CPU-hours, 30 days", "num"),
+        ("All time", "num hide-sm"),
+        ("Storage", "num"),
+    ];
+    let rows = usage.other_projects.iter().map(|project| {
+        html! {
+            tr {
+                th scope="row" { (project.name) }
+                td class="num" { (grouped(project.in_use.cpus.into())) }
+                td class="num" { (cpu_hours(project.recent_cpu_ms)) }
+                td class="num hide-sm" { (cpu_hours(project.cpu_ms)) }
+                td class="num" { (bytes(project.storage_bytes)) }
+            }
+        }
+    });
+    html! {
+        @if !usage.other_projects.is_empty() {
+            section #projects { h2 { "Other projects" } (table(&columns, rows)) }
         }
     }
 }

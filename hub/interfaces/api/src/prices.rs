@@ -6,7 +6,7 @@ use core::ops::RangeInclusive;
 use forge_contract::ledger::Price;
 use forge_contract::{Adapters, FieldFault};
 use forge_event::limits::WORDS_MAX;
-use forge_event::{Credits, FailureCode, PricesChanged, Rate};
+use forge_event::{Credits, FailureCode, PricesChanged, Rate, VerificationSetting};
 use forge_spec::faults::{Faults, excerpt, suggestion};
 use forge_spec::fields::{Type, list};
 use serde::{Deserialize, Serialize};
@@ -28,9 +28,20 @@ pub struct Prices {
     pub version: u32,
     /// The price of each kind, in alphabetical order.
     pub kinds: Vec<KindPrice>,
-    /// The percentage of each charge that the agent's provider earns.
+    /// The percentage of each charge that the agent's provider earns, before what it pays towards spot checks. A
+    /// project's spot checks are paid from the rest. Where that falls short, the agent whose result is checked and the
+    /// agent that checks it each bear half of the shortfall.
     #[schema(example = 90)]
     pub provider_percent: u64,
+    /// The percentage of a trusted agent's results that are checked by default. An agent on probation is checked more
+    /// often, and a quarantined one always.
+    #[serde(default)]
+    #[schema(example = 8)]
+    pub spot_check_percent: u32,
+    /// The number of confirmed results in a row that end an agent's probation.
+    #[serde(default)]
+    #[schema(example = 20)]
+    pub trusted_after: u32,
     /// The number of days for which an agent's earnings are held before they become payable. Null if the hub runs
     /// release 0.3.
     #[serde(default)]
@@ -54,7 +65,7 @@ pub struct KindPrice {
 impl Prices {
     /// Converts the stored price table to the API's response, with a price for every job kind, including the kinds that
     /// have no entry of their own in the table.
-    pub fn of(table: &PricesChanged, holding_days: u32, adapters: &dyn Adapters) -> Prices {
+    pub fn of(table: &PricesChanged, setting: impl Fn(VerificationSetting) -> u32, adapters: &dyn Adapters) -> Prices {
         let kinds = rates(table, adapters).into_iter().map(|(kind, rate)| KindPrice {
             kind,
             credits_per_cpu_hour: Credits(rate.of(HOUR_SECONDS.into())).to_string(),
@@ -63,7 +74,9 @@ impl Prices {
             version: table.version,
             kinds: kinds.collect(),
             provider_percent: table.payout.of(100) as u64,
-            holding_days: Some(holding_days),
+            spot_check_percent: setting(VerificationSetting::StandardPercent),
+            trusted_after: setting(VerificationSetting::TrustedAfter),
+            holding_days: Some(setting(VerificationSetting::HoldingDays)),
             gpu_weight: table.gpu_weight,
         }
     }

@@ -28,6 +28,10 @@ pub struct ProjectUsage {
     pub agents: Vec<AgentUsage>,
     /// Up to 1,000 users, ordered by the CPUs that they are using and then by their recent CPU time.
     pub users: Vec<UserUsage>,
+    /// The totals of up to 1,000 other projects, in the form and order of `users`. Their running work is part of
+    /// `other_work`. Empty unless the API key sees all projects, and the request names none.
+    #[serde(default)]
+    pub other_projects: Vec<UserUsage>,
     /// The number of jobs that are waiting, including jobs in which some tasks are running and others are queued.
     pub waiting_job_count: u64,
     /// Up to 20 groups of waiting jobs: first the caller's own, then the oldest.

@@ -25,7 +25,7 @@ pub fn retention(world: &World) -> Retention {
 
 /// Returns a price table, together with the period for which earnings are held.
 pub fn prices(world: &World, table: &PricesChanged, adapters: &dyn Adapters) -> Prices {
-    Prices::of(table, world.verification.setting(VerificationSetting::HoldingDays), adapters)
+    Prices::of(table, |setting| world.verification.setting(setting), adapters)
 }
 
 /// Lists each verification setting with its value, its default and its meaning.

@@ -17,17 +17,39 @@ const WAITING_MAX: usize = 20;
 /// A user, or `None` for the keys that belong to no user.
 type Owner = Option<UserId>;
 
+/// Which projects a report covers.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Coverage {
+    OneProject,
+    /// One project by user, and the totals of the others.
+    AllProjects,
+}
+
 /// Describes a project's usage to the user `caller`. `agents` are the connected agents that this user may see.
-pub fn usage(world: &World, project: ProjectId, caller: Option<UserId>, agents: &[AgentId]) -> ProjectUsage {
-    let body = ProjectUsage { project: project.to_string(), as_of_index: world.head.events, ..ProjectUsage::default() };
-    let mut builder = UsageBuilder { world, project, caller, users: BTreeMap::new(), body };
-    builder.add_totals();
-    builder.add_agents(agents);
-    builder.add_jobs();
-    let mut users = Vec::from_iter(builder.users.into_values());
-    users.sort_by(|a, b| b.in_use.cpus.cmp(&a.in_use.cpus).then(b.recent_cpu_ms.total_cmp(&a.recent_cpu_ms)));
-    users.truncate(USERS_MAX);
-    ProjectUsage { users, ..builder.body }
+pub fn usage(
+    world: &World,
+    (project, coverage): (ProjectId, Coverage),
+    caller: Option<UserId>,
+    agents: &[AgentId],
+) -> ProjectUsage {
+    let mut builder = UsageBuilder::new(world, project, caller);
+    let in_use = builder.add_agents(agents);
+    let others = world.tenants.projects().filter(|(id, _)| coverage == Coverage::AllProjects && *id != project);
+    let other_projects = busiest(others.map(|(id, other)| UserUsage {
+        id: Some(id.to_string()),
+        name: other.name.clone(),
+        in_use: in_use.get(&id).copied().unwrap_or_default().into(),
+        ..UsageBuilder::new(world, id, None).sum()
+    }));
+    ProjectUsage { users: busiest(builder.users.into_values()), other_projects, ..builder.body }
+}
+
+/// Orders rows by the CPUs that they are using and then by their recent CPU time, and keeps the first ones.
+fn busiest(rows: impl Iterator<Item = UserUsage>) -> Vec<UserUsage> {
+    let mut rows = Vec::from_iter(rows);
+    rows.sort_by(|a, b| b.in_use.cpus.cmp(&a.in_use.cpus).then(b.recent_cpu_ms.total_cmp(&a.recent_cpu_ms)));
+    rows.truncate(USERS_MAX);
+    rows
 }
 
 /// How the capacity of one or more agents is divided.
@@ -35,6 +57,8 @@ pub fn usage(world: &World, project: ProjectId, caller: Option<UserId>, agents: 
 struct Occupancy {
     by_owner: BTreeMap<Owner, Resources>,
     other_work: Resources,
+    /// The part of `other_work` that belongs to each other project.
+    by_project: BTreeMap<ProjectId, Resources>,
     free: Resources,
     unavailable: Resources,
 }
@@ -59,6 +83,11 @@ impl Occupancy {
                 None => &mut occupancy.other_work,
             };
             *share = share.plus(occupied);
+            if let Some(job) = world.jobs.get(grant.job).filter(|job| job.project() != project && grant.role.is_work())
+            {
+                let share = occupancy.by_project.entry(job.project()).or_default();
+                *share = share.plus(occupied);
+            }
         }
         if is_available {
             Occupancy { free: unoccupied, ..occupancy }
@@ -70,6 +99,10 @@ impl Occupancy {
     fn add(&mut self, other: Occupancy) {
         for (owner, occupied) in other.by_owner {
             let share = self.by_owner.entry(owner).or_default();
+            *share = share.plus(occupied);
+        }
+        for (project, occupied) in other.by_project {
+            let share = self.by_project.entry(project).or_default();
             *share = share.plus(occupied);
         }
         self.other_work = self.other_work.plus(other.other_work);
@@ -87,7 +120,30 @@ struct UsageBuilder<'w> {
     body: ProjectUsage,
 }
 
-impl UsageBuilder<'_> {
+impl<'w> UsageBuilder<'w> {
+    /// Starts a report with a project's users and jobs.
+    fn new(world: &'w World, project: ProjectId, caller: Option<UserId>) -> UsageBuilder<'w> {
+        let as_of_index = world.head.events;
+        let body = ProjectUsage { project: project.to_string(), as_of_index, ..ProjectUsage::default() };
+        let mut builder = UsageBuilder { world, project, caller, users: BTreeMap::new(), body };
+        builder.add_totals();
+        builder.add_jobs();
+        builder
+    }
+
+    /// Adds up the CPU time, the storage and the jobs of all users.
+    fn sum(self) -> UserUsage {
+        let mut sum = UserUsage::default();
+        for user in self.users.into_values() {
+            sum.cpu_ms += user.cpu_ms;
+            sum.recent_cpu_ms += user.recent_cpu_ms;
+            sum.storage_bytes += user.storage_bytes;
+            sum.running_jobs += user.running_jobs;
+            sum.waiting_jobs += user.waiting_jobs;
+        }
+        sum
+    }
+
     /// Returns a user's entry in the usage report, adding it if necessary.
     fn user(&mut self, owner: Owner) -> &mut UserUsage {
         self.users.entry(owner).or_insert_with(|| {
@@ -119,8 +175,9 @@ impl UsageBuilder<'_> {
         }
     }
 
-    /// Lists the agents with the most free CPUs, and totals the capacity and occupancy of all of them.
-    fn add_agents(&mut self, agents: &[AgentId]) {
+    /// Lists the agents with the most free CPUs, and totals the capacity and occupancy of all of them. Returns what
+    /// each other project occupies.
+    fn add_agents(&mut self, agents: &[AgentId]) -> BTreeMap<ProjectId, Resources> {
         let world = self.world;
         let mut total = Occupancy::default();
         let mut total_capacity = Resources::NONE;
@@ -152,6 +209,7 @@ impl UsageBuilder<'_> {
         self.body.free = total.free.into();
         self.body.unavailable = total.unavailable.into();
         self.body.other_work = total.other_work.into();
+        total.by_project
     }
 
     /// Adds the unfinished jobs to their owners' totals, and groups those that wait by owner, reason and demand.

@@ -1,6 +1,6 @@
 //! A project's machines and users at a glance.
 
-use crate::bodies;
+use crate::bodies::{self, Coverage};
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiResult};
 use axum::http::StatusCode;
@@ -20,9 +20,11 @@ pub async fn show(request: ApiRequest) -> ApiResult {
     let index = EventIndex(world.head.events);
     let access = request.access;
     let caller = request.user;
+    let covers_all = access.sees_all_projects() && request.requested_project()?.is_none();
+    let coverage = if covers_all { Coverage::AllProjects } else { Coverage::OneProject };
     let measure = move || {
         let agents = Vec::from_iter(world.agents.connected().filter(|id| access.sees_agent(&world, *id)));
-        bodies::usage(&world, project, caller, &agents)
+        bodies::usage(&world, (project, coverage), caller, &agents)
     };
     // This reads only active jobs, so it bypasses the node's work queue, where slow submissions would delay it.
     let usage = tokio::task::spawn_blocking(measure).await;
