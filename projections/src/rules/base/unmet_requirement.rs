@@ -282,3 +282,12 @@ pub fn too_large_task(world: &World, job: &Job, stage: &Stage) -> Option<Failure
     let task = largest_tasks.find(|task| !job.submitted.allow_wait && !could_run(world, &stage.demand_of(*task)))?;
     Some(Failure::TaskTooLarge(task, stage.demand_of(task).resources()))
 }
+
+/// Returns a clause that names the requirement which keeps the `excluded` agents from running a job, or nothing if
+/// there is no such agent. It explains why too few agents can verify the job.
+pub fn what_others_lack(world: &World, demand: &Demand, excluded: impl Fn(AgentId) -> bool) -> String {
+    let mut others = world.agents.connected().filter(|id| excluded(*id)).peekable();
+    let unmet = if others.peek().is_some() { UnmetRequirement::find(world, demand, others) } else { None };
+    let requirement = unmet.and_then(|unmet| unmet.requirement);
+    requirement.map(|name| format!("; the other agents do not meet the requirement {name}")).unwrap_or_default()
+}

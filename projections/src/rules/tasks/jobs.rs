@@ -4,6 +4,7 @@ use super::verifiers;
 use crate::adapter::TaskAdapter;
 use crate::jobs::Job;
 use crate::rejection::{Admitted, FieldFault, Rejection, ensure};
+use crate::rules::base::unmet_requirement::what_others_lack;
 use crate::tenants::Outputs;
 use crate::world::World;
 use alloc::format;
@@ -27,10 +28,13 @@ pub fn check_verifiable(world: &World, e: &JobSubmitted, adapter: &dyn TaskAdapt
     // A job that no agent can run at all is rejected for that reason.
     let has_one_machine = world.agents_for(&demand).take(2).count() == 1 && world.pools_for(&demand).next().is_none();
     ensure(!has_one_machine, || {
+        let lacking = what_others_lack(world, &demand, |id| !world.scheduler.fleet().meets(id, &demand));
         Rejection::Invalid(alloc::vec![FieldFault {
             pointer: "/verify".into(),
             code: "out_of_range".into(),
-            detail: "verification needs a second machine, but only one connected agent can run the job".into(),
+            detail: format!(
+                "verification needs a second machine, but only one connected agent can run the job{lacking}"
+            ),
             fix: Some("connect another agent, set `allow_wait`, or leave out `verify`".into()),
         }])
     })

@@ -14,6 +14,7 @@ use crate::remedy::Remedy;
 use crate::rules::base::access::require_self;
 use crate::rules::base::blobs::check_inline;
 use crate::rules::base::unmet_requirement::check_schedulable;
+use crate::rules::base::unmet_requirement::what_others_lack;
 use crate::rules::execution;
 use crate::verification::providers_needed;
 use crate::world::World;
@@ -262,7 +263,10 @@ pub fn check_verifiable(world: &World, e: &JobSubmitted, adapters: &dyn Adapters
     }
     // A new team hub has one provider. The modes that ask for no particular number of providers let its agents check
     // each other, and `redundant` at 100% is the one that still checks every result.
-    let fix = if providers.len() == 1 {
+    let lacking = what_others_lack(world, &demand, |id| !providers.contains(&world.agents[id].provider));
+    let fix = if !lacking.is_empty() {
+        "have another provider's agent meet that requirement, or leave out `verify`"
+    } else if providers.len() == 1 {
         "use the mode `redundant` at 100 percent (`redundant:100`), in which agents of one provider check each other, \
          or connect agents from another provider"
     } else {
@@ -273,7 +277,7 @@ pub fn check_verifiable(world: &World, e: &JobSubmitted, adapters: &dyn Adapters
         code: "out_of_range".into(),
         detail: format!(
             "this verification needs matching agents from {needed} providers, but the connected agents that match are \
-             from {}",
+             from {}{lacking}",
             providers.len()
         ),
         fix: Some(fix.into()),
