@@ -162,13 +162,17 @@ class Cluster(contextlib.ExitStack):
         self.urls[name] = self.serve(name, f"hub start --no-create --data {name} {options}")["url"]
         self.variables.update(FORGE_URL=",".join(self.urls.values()), FORGE_KEY=self.admin_key, FORGE_CA=self.ca)
 
+    def agent_token(self, invitation=None):
+        """Return a token with which an agent can enrol. `invitation` goes to `forge invite`."""
+        # For a team, `forge invite` prints a whole command line.
+        return re.search(r"fa_\S+", self.forge(f"invite {invitation or self._invitation} -o id"))[0]
+
     def add_agent(self, name="a1", options="", cpus=2, invitation=None, variables=None):
         """Enrol and start an agent that runs the project's programs, and its functions with this interpreter.
 
         `options` go to `forge agent run`, and `invitation` to `forge invite`.
         """
-        # For a team, `forge invite` prints a whole command line.
-        token = re.search(r"fa_\S+", self.forge(f"invite {invitation or self._invitation} -o id"))[0]
+        token = self.agent_token(invitation)
         consent = f"--allow-project {self.project} --python {shlex.quote(sys.executable)}"
         self.serve(name, f"agent run --data {name} --token {token} --cpus {cpus} {consent} {options}", variables)
 

@@ -58,6 +58,10 @@ pub fn hold_jobs(world: &mut World) {
 /// Lets the jobs that no longer have to wait go on, if the current event has closed a dispute.
 pub fn release_jobs(world: &mut World) {
     if world.verification.spot_checks_mut().take_has_closed_dispute() {
+        // The event is the cause of whatever `quarantine_unjudged` decides, unless the batch has a verdict.
+        if world.verification.trust().last_evidence().is_none() {
+            world.verification.trust_mut().note_evidence(world.batch.index);
+        }
         for id in jobs_in(world, JobState::Verifying) {
             world.working_on(id);
             try_finish_stage(world, id);

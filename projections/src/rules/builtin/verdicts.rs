@@ -28,7 +28,7 @@
 //! | The results | Outcome |
 //! |---|---|
 //! | One is an anchor's | The anchor wins |
-//! | A majority agrees, and either it has several providers or all agents share one | The majority wins |
+//! | A majority of those who have not lost a dispute agrees, and either it has several providers or all agents share one | The majority wins |
 //! | All but one side have lost a dispute before, and the job is not critical | That side wins |
 //! | Anything else | Everyone is quarantined. The job fails if the check was required, or if that changes nothing |
 //!
@@ -91,11 +91,18 @@ fn has_valid_verifier(world: &World, check: &SpotCheck) -> bool {
     })
 }
 
+/// Returns the results of a check, except those of agents that have been removed or suspended, or have lost a dispute.
+fn believed<'c>(world: &'c World, check: &'c SpotCheck) -> impl Iterator<Item = &'c SignedResult> {
+    check.results().filter(|result| {
+        is_credible(world, result.agent) && !world.verification.trust()[result.agent].has_lost_dispute()
+    })
+}
+
 /// Returns whether the agents that have returned `digest` could be one provider's attempt to frame another: they all
 /// have the same provider, none is an anchor, and some agent in the check has another provider.
 fn may_be_framing(world: &World, check: &SpotCheck, digest: Digest) -> bool {
     let provider = |result: &SignedResult| provider_of(world, result.agent);
-    let side = || check.results().filter(|result| result.digest == digest);
+    let side = || believed(world, check).filter(|result| result.digest == digest);
     BTreeSet::from_iter(side().map(provider)).len() == 1
         && !side().any(|result| world.agents.is_anchor(result.agent))
         && BTreeSet::from_iter(check.results().map(provider)).len() > 1
@@ -280,9 +287,9 @@ pub(super) fn prevailing_result(world: &World, check: &SpotCheck) -> Option<Dige
     if let Some(of_anchor) = check.results().find(|result| world.agents.is_anchor(result.agent)) {
         return Some(of_anchor.digest);
     }
-    let majority_count = world.jobs[check.result.lease.job].agreeing_min().max(check.results().count() / 2 + 1);
+    let majority_count = world.jobs[check.result.lease.job].agreeing_min().max(believed(world, check).count() / 2 + 1);
     check.results().map(|result| result.digest).find(|digest| {
-        check.results().filter(|result| result.digest == *digest).count() >= majority_count
+        believed(world, check).filter(|result| result.digest == *digest).count() >= majority_count
             && !may_be_framing(world, check, *digest)
     })
 }
@@ -290,11 +297,8 @@ pub(super) fn prevailing_result(world: &World, check: &SpotCheck) -> Option<Dige
 /// Returns a result if all that differ from it come from agents that have lost a dispute before. Such an agent must not
 /// take a healthy one into quarantine with it.
 pub(super) fn only_believed_result(world: &World, check: &SpotCheck) -> Option<Digest> {
-    let is_believed = |result: &&SignedResult| {
-        is_credible(world, result.agent) && !world.verification.trust()[result.agent].has_lost_dispute()
-    };
-    let believed = BTreeSet::from_iter(check.results().filter(is_believed).map(|result| result.digest));
-    if believed.len() == 1 { believed.first().copied() } else { None }
+    let digests = BTreeSet::from_iter(believed(world, check).map(|result| result.digest));
+    if digests.len() == 1 { digests.first().copied() } else { None }
 }
 
 /// Gives up a spot check that no further agent can carry out, and settles its dispute if that is possible. Otherwise

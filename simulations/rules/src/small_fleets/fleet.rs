@@ -58,7 +58,8 @@ pub(super) fn run(shape: Shape, seed: u64) -> Result<Tally, String> {
         }
         let head = run.hub.world.head;
         run.tick(tick)?;
-        idle_ticks = if run.hub.world.head == head { idle_ticks + 1 } else { 0 };
+        let awaits_return = run.machines.values().any(|machine| tick < machine.absence.end);
+        idle_ticks = if run.hub.world.head == head && !awaits_return { idle_ticks + 1 } else { 0 };
         if submitted_count == JOB_COUNT && run.unfinished.is_empty() || idle_ticks == IDLE_TICKS_MAX {
             break;
         }

@@ -2,12 +2,21 @@
 
 use super::Tally;
 use crate::quarantine::ConfirmationWatch;
-use forge_event::{AgentId, Class, Digest, Event, EventIndex, JobId, ProviderId, ShardIndex, TrustReason};
+use forge_event::{
+    AgentId, Class, Digest, Event, EventIndex, JobId, LeaseId, ProviderId, RequeueReason, ShardIndex, TrustReason,
+};
 use forge_projections::World;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The results of one spot check, starting with the checked one.
-type Votes = Vec<(AgentId, Digest)>;
+/// One agent's result for a shard.
+#[derive(Clone, Copy)]
+struct Vote {
+    agent: AgentId,
+    lease: LeaseId,
+    digest: Digest,
+    /// How the hub has accepted the result, or `None` if it has not.
+    class: Option<Class>,
+}
 
 #[derive(Default)]
 pub(super) struct Oracle {
@@ -16,9 +25,9 @@ pub(super) struct Oracle {
     culprits: BTreeSet<AgentId>,
     watch: ConfirmationWatch,
     /// Each agent's last result, which its next signature covers.
-    unsigned: BTreeMap<AgentId, ((JobId, ShardIndex), Digest, Option<Class>)>,
-    /// The signed results of each shard whose result has not been taken back.
-    votes: BTreeMap<(JobId, ShardIndex), Votes>,
+    unsigned: BTreeMap<AgentId, Vote>,
+    /// The signed results of each shard whose result has not been taken back, starting with that result.
+    votes: BTreeMap<(JobId, ShardIndex), Vec<Vote>>,
     /// The culprits that have been in a dispute.
     exposed: BTreeSet<AgentId>,
     /// The agents that get no work any more, and so can confirm nothing.
@@ -44,11 +53,12 @@ impl Oracle {
         match event {
             Event::JobSubmitted(_) => self.watch.follow(JobId::from_event(index)),
             Event::ResultReceived(e) => {
-                self.unsigned.insert(e.agent, ((e.job, e.shards.0[0].first), e.results[0].digest, None));
+                let lease = LeaseId { job: e.job, shard: e.shards.0[0].first, attempt: e.attempt };
+                self.unsigned.insert(e.agent, Vote { agent: e.agent, lease, digest: e.results[0].digest, class: None });
             }
-            Event::ResultAccepted(e) => _ = self.unsigned.entry(e.agent).and_modify(|last| last.2 = Some(e.class)),
+            Event::ResultAccepted(e) => _ = self.unsigned.entry(e.agent).and_modify(|last| last.class = Some(e.class)),
             Event::ResultsSigned(e) => self.signed(e.agent),
-            Event::ShardRequeued(e) if e.reason == forge_event::RequeueReason::Recalled => {
+            Event::ShardRequeued(e) if e.reason == RequeueReason::Recalled => {
                 self.votes.retain(|(job, shard), _| *job != e.job || !e.shards.contains(*shard));
             }
             Event::AgentQuarantined(e) => return self.quarantine(e.agent, e.reason),
@@ -72,25 +82,30 @@ impl Oracle {
     }
 
     fn signed(&mut self, agent: AgentId) {
-        let Some((shard, digest, Some(class))) = self.unsigned.remove(&agent) else { return };
-        if class != Class::Recomputed {
-            self.votes.insert(shard, vec![(agent, digest)]);
+        let Some(vote) = self.unsigned.remove(&agent).filter(|vote| vote.class.is_some()) else { return };
+        let shard = (vote.lease.job, vote.lease.shard);
+        if vote.class != Some(Class::Recomputed) {
+            self.votes.insert(shard, vec![vote]);
             return;
         }
-        let Some(votes) = self.votes.get_mut(&shard) else { return };
+        // An earlier attempt was the check of a result that has since been taken back.
+        let Some(votes) = self.votes.get_mut(&shard).filter(|votes| votes[0].lease.attempt < vote.lease.attempt) else {
+            return;
+        };
         let was_disputed = is_disputed(votes);
-        votes.push((agent, digest));
+        votes.push(vote);
         if is_disputed(votes) {
             self.tally.disputes += u64::from(!was_disputed);
-            self.exposed.extend(votes.iter().map(|(agent, _)| *agent).filter(|agent| self.culprits.contains(agent)));
+            self.exposed.extend(votes.iter().map(|vote| vote.agent).filter(|agent| self.culprits.contains(agent)));
         }
     }
 
     /// Returns whether both colluders have voted in a dispute in which every agent belongs to their provider.
     fn have_colluders_voted_at_home(&self) -> bool {
         self.votes.values().filter(|votes| is_disputed(votes)).any(|votes| {
-            let providers = BTreeSet::from_iter(votes.iter().map(|(agent, _)| self.providers[agent]));
-            providers.len() == 1 && votes.iter().filter(|(agent, _)| self.culprits.contains(agent)).count() == 2
+            let voters = BTreeSet::from_iter(votes.iter().map(|vote| vote.agent));
+            let providers = BTreeSet::from_iter(voters.iter().map(|agent| self.providers[agent]));
+            providers.len() == 1 && voters.intersection(&self.culprits).count() == 2
         })
     }
 
@@ -138,6 +153,6 @@ impl Oracle {
     }
 }
 
-fn is_disputed(votes: &Votes) -> bool {
-    votes.iter().any(|(_, digest)| *digest != votes[0].1)
+fn is_disputed(votes: &[Vote]) -> bool {
+    votes.iter().any(|vote| vote.digest != votes[0].digest)
 }
