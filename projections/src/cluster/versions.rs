@@ -98,10 +98,8 @@ impl Versions {
     /// Moves on to a later format. The current one ends with event `last`, whose time is `at`.
     pub(crate) fn advance(&mut self, format: u8, last: EventIndex, at: Timestamp) {
         let ended = PreviousFormat { format: self.format, release: self.release.clone(), last, at };
-        let mut formats = self.previous.iter().chain([&ended]);
-        if let Some(without_books) = formats.find(|earlier| earlier.format == FORMAT_WITHOUT_BOOKS) {
-            self.before_books = Some(without_books.clone());
-        }
+        let without_books = self.previous.iter().chain([&ended]).find(|earlier| earlier.format == FORMAT_WITHOUT_BOOKS);
+        self.before_books = without_books.cloned().or(self.before_books.take());
         self.previous = Some(ended);
         self.format = format;
         self.lift_barrier();

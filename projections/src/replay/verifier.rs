@@ -400,11 +400,13 @@ impl<'a> Verifier<'a> {
     ///
     /// `snapshot` is the last state in the `previous` format.
     fn check_upgrade(&mut self, previous: u8, format: u8, snapshot: Option<&Snapshot>) -> Result<(), BatchFault> {
-        if previous >= format {
+        if !forge_event::imports_format(format, previous) {
             return Err((
                 FaultCode::Upgrade,
                 None,
-                alloc::format!("cluster format {format} follows format {previous}, but an upgrade raises the format"),
+                alloc::format!(
+                    "cluster format {format} follows format {previous}, but no upgrade leads from one to the other"
+                ),
             ));
         }
         let Some(snapshot) = snapshot else {
