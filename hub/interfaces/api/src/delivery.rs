@@ -90,23 +90,14 @@ impl Shortfall {
             Shortfall::Failed | Shortfall::Cancelled => {
                 job.error.as_ref().map(|error| error.suggestions.clone()).unwrap_or_default()
             }
-            Shortfall::Unfinished => vec![Suggestion {
-                command: Some(format!("forge job wait {}", job.id)),
-                python: Some(format!("hub.job('{}').wait()", job.id)),
-                ..Suggestion::plain("wait for the job to finish")
-            }],
+            Shortfall::Unfinished => vec![Suggestion::wait_for(&job.id)],
             Shortfall::Recalled => job.recall.as_ref().map(|recall| recall.suggestions.clone()).unwrap_or_default(),
         }
     }
 
     /// Returns the response that refuses to deliver the results of `job`.
     pub fn problem(self, job: &Job) -> Problem {
-        let accept = Suggestion {
-            command: Some("--partial".into()),
-            python: Some("partial=True".into()),
-            ..Suggestion::plain("to get the results as they are, set `partial` to true")
-        };
-        let remedies = self.remedies(job).into_iter().chain([accept]);
+        let remedies = self.remedies(job).into_iter().chain([Suggestion::accept_partial()]);
         Problem::new(self.code(), self.detail(job)).with_remedies(remedies).with("job", job.id.as_str())
     }
 }

@@ -76,6 +76,16 @@ impl Suggestion {
         row!("export the log, and open the export with release {release}", "forge audit serve FILE")
     }
 
+    /// Returns the suggestion for results that `job` has not produced yet.
+    pub fn wait_for(job: &str) -> Suggestion {
+        row!("wait for the job to finish", "forge job wait {job}", "hub.job('{job}').wait()")
+    }
+
+    /// Returns the suggestion for taking results that are incomplete or in doubt.
+    pub fn accept_partial() -> Suggestion {
+        row!("to get the results as they are, set `partial` to true", "--partial", "partial=True")
+    }
+
     /// Returns the step as the CLI shows it.
     pub fn for_cli(&self) -> String {
         match (&self.command, self.additional_agents) {
