@@ -30,7 +30,7 @@ JOBS = {
     "cholesky": lambda kinds: kinds.blas(op="cholesky", A=numpy.cov(field)),
     "climate_pca": lambda kinds: kinds.climate_pca(field, modes=4),
     "cat_model": lambda kinds: kinds.cat_model(
-        SAMPLES / "storm.csv", SAMPLES / "towns.csv", members=20, years_simulated=1000
+        SAMPLES / "storm.csv", SAMPLES / "towns.csv", years=1, members=20, years_simulated=1000
     ),
 }
 

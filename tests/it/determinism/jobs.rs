@@ -102,7 +102,9 @@ pub async fn cases_of_size(client: &Client, size: usize) -> Vec<Case> {
             // A broadcast recording with audio, metadata, timestamp discontinuities and lost packets.
             let recording = upload(recording()).await;
             let video = json!({"codec": "libx264", "args": {"preset": "ultrafast"}, "cell_frames": 20});
-            let body = json!({"kind": "ffmpeg", "spec": {"input": recording, "video": video, "container": "mp4"}});
+            let waive = ["audio_unreadable", "input_damaged"];
+            let spec = json!({"input": recording, "video": video, "container": "mp4", "waive": waive});
+            let body = json!({"kind": "ffmpeg", "spec": spec});
             cases.push(cells("ffmpeg, a damaged recording", body, [json!(null), json!(3), json!(4), json!(2)]));
         }
         None => forge_tests::skip("the video jobs need ffmpeg"),

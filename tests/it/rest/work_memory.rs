@@ -52,7 +52,8 @@ async fn inputs_that_can_never_fit_are_rejected_at_submission() {
         format!("track,node,dt_h,lat,lon,pcen_mb,value,deductible\n{}", rows.replace('\n', ",1\n")).into_bytes();
     let file = Digest::of(&table).to_string();
     put_blob(&client, &file, table).await;
-    let spec = json!({"tracks": file, "exposure": file, "members": 1_000_000, "years_simulated": 10_000_000});
+    let spec =
+        json!({"tracks": file, "exposure": file, "years": 1, "members": 1_000_000, "years_simulated": 10_000_000});
     let problem = client.post("/v1/jobs", json!({"kind": "cat_model", "spec": spec})).await.json();
     let error = &problem["errors"][0];
     assert_eq!(

@@ -204,7 +204,7 @@ fn losses_by_location_stay_within_their_reservations() {
     let mut exposure = String::from("lat,lon,value,id\n");
     (0..150_000).for_each(|id| exposure += &format!("25,-80,9,{id}\n"));
     let tracks = b"track,node,dt_h,lat,lon,pcen_mb\na,0,0,25,-79,930\na,1,1,25,-79.7,930\n";
-    let spec = json!({"tracks": blobs.keep(tracks).to_string(), "members": 1, "group_by": ["id"],
+    let spec = json!({"tracks": blobs.keep(tracks).to_string(), "members": 1, "years": 1, "group_by": ["id"],
         "exposure": blobs.keep(exposure.as_bytes()).to_string()});
     assert!(run("cat_model", spec, None, blobs, &forge_kernels::cat_model::run) > 16 * MIB);
 }

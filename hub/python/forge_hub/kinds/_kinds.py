@@ -36,7 +36,9 @@ _FILE_FIELDS = {
 #: File fields that also accept lists, which then need no NumPy.
 _INLINE_FIELDS = ("covariance", "rates")
 #: The fields of `monte_carlo` that are not parameters of the model.
-_SAMPLING_FIELDS = ("samples", "seed", "stream", "antithetic", "outputs", "hist", "quantiles", "exact_tail", "strict")
+_SAMPLING_FIELDS = (
+    "samples", "seed", "stream", "antithetic", "outputs", "hist", "quantiles", "exact_tail", "strict", "waive",
+)  # fmt: skip
 #: What the hub resolves itself: a blob, another job's output file, or the latitudes of NetCDF files.
 _REFERENCE = re.compile(r"blake3:[0-9a-f]{64}|j\d+:.+|from_file")
 

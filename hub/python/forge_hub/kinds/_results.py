@@ -196,12 +196,15 @@ class Losses:
     groups: pandas.DataFrame | None = None
 
     def __repr__(self) -> str:
-        aal = _with_error(self.aal, self.aal_stderr)
-        return f"AAL {aal} from {len(self.elt):,} events\n{self._rounded_curves().to_string()}"
+        return f"AAL {self._rounded_aal()} from {len(self.elt):,} events\n{self._rounded_curves().to_string()}"
 
     def _repr_html_(self) -> str:
-        facts = {"AAL": _with_error(self.aal, self.aal_stderr), "Events": f"{len(self.elt):,}"}
+        facts = {"AAL": self._rounded_aal(), "Events": f"{len(self.elt):,}"}
         return _display.card("Modelled losses", facts, self._rounded_curves().to_html())
+
+    def _rounded_aal(self) -> str:
+        """Return the AAL with its standard error, or with two digits if it has none."""
+        return _rounded(self.aal, self.aal) if math.isnan(self.aal_stderr) else _with_error(self.aal, self.aal_stderr)
 
     def _rounded_curves(self) -> pandas.DataFrame:
         """Return the curves as text, with the digits that their errors support."""
@@ -231,10 +234,11 @@ def _rounded(value: float, uncertainty: float) -> str:
 
 def _interval(value: float, low: float | None, high: float | None) -> str:
     if low is None or high is None or low == high:
-        return f"{value:,.0f}"
+        return _rounded(value, value / 10)
     if math.isinf(high):
         return f"{_rounded(value, value)} (at least {_rounded(low, low)})"
-    half_width = (high - low) / 2
+    # The bounds can be nearly equal, as when many events reach a limit, but the model is never that precise.
+    half_width = (high - low) / 2 if high - low >= value / 50 else value / 10
     return f"{_rounded(value, half_width)} ({_rounded(low, half_width)} to {_rounded(high, half_width)})"
 
 
@@ -330,6 +334,16 @@ def _eofs(transport: Transport, document: Document) -> Any:
     }
 
 
+def _unguarded(cell: str) -> str:
+    """Remove the apostrophe that the hub puts before a cell that a spreadsheet would execute."""
+    if not cell.startswith("'"):
+        return cell
+    text = cell[1:].lstrip()
+    can_act = any(mark in text for mark in "(|!")
+    is_executable = (text.startswith("=") and text != "=") or (text.startswith(("+", "-", "@")) and can_act)
+    return cell[1:] if is_executable else cell
+
+
 def _losses(transport: Transport, document: Document) -> Losses:
     import pandas
 
@@ -342,6 +356,7 @@ def _losses(transport: Transport, document: Document) -> Losses:
     file = _blobs.read_blob(transport, document["elt"]["digest"])
     # IDs such as `007` and `NA` are neither numbers nor missing.
     elt = pandas.read_csv(file, dtype={"storm_id": str}, keep_default_na=False, float_precision="round_trip")
+    elt["storm_id"] = elt["storm_id"].map(_unguarded)
     frame = pandas.DataFrame(curves).rename_axis("return_period")
     return Losses(document["aal"], document["aal_stderr"], frame, elt, document, groups=_groups(transport, document))
 
@@ -353,6 +368,7 @@ def _groups(transport: Transport, document: Document) -> pandas.DataFrame | None
         return None
     file = _blobs.read_blob(transport, document["groups"]["digest"])
     table = pandas.read_csv(file, dtype=str, keep_default_na=False)
+    table = table.apply(lambda column: column.map(_unguarded)).rename(columns=_unguarded)
     label_count = len(document["largest_groups"][0]["label"])
     return table.set_index(list(table.columns[:label_count])).astype(float)
 

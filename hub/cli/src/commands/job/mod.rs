@@ -56,8 +56,8 @@ pub enum Verb {
   forge job result last --failed       only the tasks that have failed
   forge job result last --partial      whatever exists, with exit code 0
 
-Without --partial, the exit code is 3 if a task has failed, 4 if the job was cancelled, 7 if it has not finished, and 9
-if its results have been recalled.")]
+Without --partial, the exit code is 3 if a task has failed, 4 if the job was cancelled, 7 if it has
+not finished, and 9 if its results have been recalled.")]
     Result {
         /// Job or group ID, name, or `last`
         id: String,
