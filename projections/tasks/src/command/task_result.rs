@@ -3,7 +3,7 @@
 use super::last_line::exact_fields;
 use super::path::PATH_BYTES_MAX;
 use super::undeclared::Discarded;
-use super::{CallSums, Outputs, Slice};
+use super::{CallSums, Outputs, PathSet, Slice};
 use alloc::format;
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -214,6 +214,13 @@ pub struct TaskResult {
     /// Whether `fields` lacks some or all of the JSON object on the last line of stdout.
     #[serde(deserialize_with = "extensible::appended")]
     pub has_unreported_fields: bool,
+    /// All of the files and folders that the task has deleted, among those that it was sent and has not written. Empty
+    /// if `deleted` names them all, or if they are too scattered.
+    #[serde(deserialize_with = "extensible::appended")]
+    pub removed: PathSet,
+    /// The files among the `outputs` that only their owner may read.
+    #[serde(deserialize_with = "extensible::appended")]
+    pub private: PathSet,
 }
 
 /// The calls of a batch before its last. They have succeeded, because a batch ends with the first call that fails or is
@@ -278,7 +285,13 @@ impl TaskResult {
     pub fn encode(&self) -> Vec<u8> {
         let mut result = self.clone();
         result.outcome.truncate();
-        encoding::encode(&result)
+        let mut bytes = encoding::encode(&result);
+        // The hub encodes results again when it replays its log, so unset sets of paths must add nothing to them.
+        let unset = encoding::encode(&[PathSet::default(), PathSet::default()]);
+        if self.removed.is_empty() && self.private.is_empty() && bytes.ends_with(&unset) {
+            bytes.truncate(bytes.len() - unset.len());
+        }
+        bytes
     }
 
     /// Decodes a result, or returns `None` if it is malformed.
@@ -327,6 +340,8 @@ impl TaskResult {
             value: None,
             discarded: Discarded::default(),
             deleted: Discarded::default(),
+            removed: PathSet::default(),
+            private: PathSet::default(),
             ..self
         }
     }
@@ -445,8 +460,19 @@ mod tests {
             deleted: Discarded { names: vec![long()], unnamed_count: u32::MAX },
             is_stdout_a_log: true,
             has_unreported_fields: true,
+            removed: PathSet::at_least(&[(long().as_str(), true)]),
+            private: PathSet::at_least(&[(long().as_str(), true)]),
         };
         assert!(result.encode().len() <= INLINE_BYTES_MAX, "{}", result.encode().len());
+    }
+
+    #[test]
+    fn sets_of_paths_take_no_room_unless_they_are_set() {
+        let plain = TaskResult { has_unreported_fields: true, ..TaskResult::default() };
+        assert_eq!(plain.encode().last(), Some(&1));
+        for result in [TaskResult { private: PathSet::at_least(&[("key", true)]), ..plain.clone() }, plain] {
+            assert_eq!(TaskResult::decode(&result.encode()), Some(result));
+        }
     }
 
     #[test]

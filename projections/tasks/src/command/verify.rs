@@ -59,6 +59,7 @@ pub(crate) fn check_limits(result: &TaskResult, log_limit_bytes: u64) -> u32 {
     ) | unless(result.fields.as_deref().is_none_or(are_valid_fields), CHECK_FIELDS)
         | unless(result.slices().all(|slice| slice.offset.checked_add(slice.bytes).is_some()), CHECK_SLICE)
         | unless(result.discarded.is_valid() && result.deleted.is_valid(), CHECK_PATH)
+        | unless(result.removed.is_valid() && result.private.is_valid(), CHECK_SIZE)
         | unless(are_disjoint(result.slices()), CHECK_SLICE)
 }
 
@@ -109,7 +110,7 @@ pub(crate) fn check_blobs(
     blobs: &dyn Blobs,
 ) -> Result<u32, Fault> {
     let Some(result) = TaskResult::decode(result) else { return Ok(CHECK_DECODE) };
-    if !has_workdir && !result.deleted.is_empty() {
+    if !(has_workdir || (result.deleted.is_empty() && result.removed.is_empty())) {
         return Ok(CHECK_UNDECLARED);
     }
     if let Some(checkpoint) = result.checkpoint() {
