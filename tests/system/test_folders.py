@@ -26,7 +26,9 @@ def test_folder_and_home_have_their_own_paths(lab, tmp_path):
 def test_path_that_the_sandbox_needs_is_not_covered(lab):
     client = """--set 'client={"home": "/proc", "folders": [{"path": "/usr/bin", "input": "."}]}'"""
     Path("absent").touch()
-    assert "cannot show your folder at /usr/bin" in run(lab, f"--workdir . {client} -- cat /usr/bin/absent", 1)
+    # The first command names the path, so it is refused. The second puts it together, and gets a hint when it fails.
+    for command, code in (("cat /usr/bin/absent", 127), ("sh -c 'cat /usr/$0/absent' bin", 1)):
+        assert "cannot show your folder at /usr/bin" in run(lab, f"--workdir . {client} -- {command}", code)
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ use super::listing::if_reachable;
 use super::tree;
 use forge_api::private::GENERATED_MARKERS;
 use forge_tasks::command::undeclared::Discarded;
-use forge_tasks::command::{TREE_ENTRIES_MAX, check_path};
+use forge_tasks::command::{PathSet, TREE_ENTRIES_MAX, check_path};
 use rustix::fs::{AtFlags, FileType, Mode, fchmod, statat};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -198,6 +198,25 @@ impl Workdir {
             }
         }
         deleted
+    }
+
+    /// Returns all of the [removals](Workdir::removals), for the task's result. The set is empty if
+    /// [`Workdir::deleted_files`] names them all, or if they are too scattered to fit into a result.
+    pub fn removed_paths(&self) -> PathSet {
+        let removed = BTreeSet::from_iter(self.removals().into_iter().map(|(path, _)| path));
+        if removed.len() == self.deleted_files().names.len() {
+            return PathSet::default();
+        }
+        let mut paths = Vec::new();
+        for (full_path, version) in &self.previous {
+            let Some(path) = full_path.strip_prefix(&self.prefix) else { continue };
+            // The hub knows which files the task has written, so those need not interrupt a range.
+            let is_untouched = version.is_folder() || self.current.get(full_path) == Some(version);
+            if is_untouched || removed.contains(path) {
+                paths.push((path, removed.contains(path)));
+            }
+        }
+        PathSet::exactly(&paths).unwrap_or_default()
     }
 
     /// Returns the file type of `path` if it is an input: either one that only the current task has, or one that all

@@ -53,11 +53,7 @@ pub fn explain_paths(
     let is_named = |path: &str| text.match_indices(path).any(|(at, _)| !text[..at].ends_with(char::is_alphanumeric));
     let mut lacking = wanted.folders.iter().filter(|folder| !workspace.client_paths().folders.contains(folder));
     let Some(folder) = lacking.find(|folder| is_named(&format!("{}/", folder.path))) else { return Ok(()) };
-    let reason = if workspace.isolation().has_namespaces() {
-        "that path overlaps with the system, the job's software or a volume"
-    } else {
-        "its sandbox has no namespaces, which it needs to mount a folder at another path"
-    };
+    let reason = super::absolute_paths::why_missing(workspace);
     let note =
         format!("forge: this agent cannot show your folder at {}, because {reason}; use relative paths\n", folder.path);
     logs.of(Stream::Stderr).append(note.as_bytes())

@@ -2,6 +2,7 @@
 //!
 //! A program that fails is an ordinary result. A shard fails only if this machine cannot start the program.
 
+pub(super) mod absolute_paths;
 mod checkpoint;
 pub(super) mod denials;
 pub(super) mod environment;
@@ -20,6 +21,7 @@ use crate::blobs::ShardBlobs;
 use crate::machine;
 use crate::runner::workdir::Workdir;
 use crate::runner::{self, End, Limits, Observer, Report, Sandbox, SharedInputs, Workspace};
+use absolute_paths::MissingFolders;
 use forge_contract::adapter::{Adapter, Blobs, Fault};
 use forge_event::{FailureCode, JobId};
 use forge_kernels::host::Stop;
@@ -148,7 +150,11 @@ impl Commands {
             prefix: "",
             is_workdir: program.spec().workdir,
         };
-        self.sandboxes.workspace(self.sandboxes.isolation(provided), key.limits, access, inputs, host)
+        let workspace =
+            self.sandboxes.workspace(self.sandboxes.isolation(provided), key.limits, access, inputs, host)?;
+        MissingFolders::find(program.spec().client.as_ref(), &workspace, provided)
+            .check_files(program.shared_inputs(), host.blobs())?;
+        Ok(workspace)
     }
 
     /// Converts the sandbox's report on a finished program into the task's result. It also uploads the checkpoint if
@@ -199,6 +205,8 @@ impl Commands {
             outcome,
             final_checkpoint,
             deleted: workspace.workdir().map(Workdir::deleted_files).unwrap_or_default(),
+            removed: workspace.workdir().map(Workdir::removed_paths).unwrap_or_default(),
+            private: outputs::private(workspace, found_outputs),
             duration_ms: report.duration.as_micros().div_ceil(1000) as u64,
             cpu_ms: cpu_time.as_millis() as u64,
             peak_memory_bytes: report.peak_memory_bytes,
@@ -259,6 +267,8 @@ impl Executor for Commands {
         let key = Key::new(lease.job, payload.program, &program, &invocation, limits, gpus.devices());
         let provided = sandboxes.provide_for_command(program.spec(), host)?;
         let mut workspace = self.workspace(&key, &program, &provided, host)?;
+        MissingFolders::find(program.spec().client.as_ref(), &workspace, &provided)
+            .check_command(&invocation, program.shared_inputs())?;
         stage_task(&invocation, &mut workspace, host)?;
 
         let mut variables =

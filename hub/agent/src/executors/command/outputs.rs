@@ -3,12 +3,12 @@
 
 use crate::attempt::{Contents, KeptFolder, OutputFile};
 use crate::runner::workdir::Workdir;
-use crate::runner::{Workspace, parents, staging, tree};
+use crate::runner::{Isolation, Workspace, parents, staging, tree};
 use forge_contract::adapter::Fault;
 use forge_event::{Digest, FailureCode};
 use forge_tasks::command::{
-    EntryKind, Invocation, OUTPUT_BYTES_MAX, Outcome, PATH_BYTES_MAX, Pattern, Slice, TREE_BYTES_MAX, TREE_ENTRIES_MAX,
-    TreeEntry, check_path, resolve_link,
+    EntryKind, Invocation, OUTPUT_BYTES_MAX, Outcome, PATH_BYTES_MAX, PathSet, Pattern, Slice, TREE_BYTES_MAX,
+    TREE_ENTRIES_MAX, TreeEntry, check_path, resolve_link,
 };
 use rustix::fs::{FileType, readlinkat};
 use rustix::io::Errno;
@@ -118,6 +118,23 @@ pub fn lost_changes(workdir: &Workdir, outputs: &[Found]) -> Vec<String> {
         }
     }
     paths
+}
+
+/// Returns those of the sorted `outputs` that are files which only their owner may read.
+pub fn private(workspace: &Workspace, outputs: &[Found]) -> PathSet {
+    // Without a sandbox, a task inherits the agent's umask, so a mode says nothing about what the program intended.
+    if workspace.isolation() == Isolation::Host {
+        return PathSet::default();
+    }
+    let is_closed =
+        |file: io::Result<File>| file.and_then(|file| file.metadata()).is_ok_and(|found| found.mode() & 0o077 == 0);
+    let mut paths = Vec::new();
+    for output in outputs {
+        if let Some(source) = &output.source {
+            paths.push((output.entry.path(), is_closed(workspace.open_file(source))));
+        }
+    }
+    PathSet::at_least(&paths)
 }
 
 /// Checks whether a declared output may be incomplete, because a process had it open for writing when it was killed. If

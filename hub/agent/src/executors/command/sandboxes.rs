@@ -49,6 +49,11 @@ impl Provided {
             && self.volumes == earlier.volumes
     }
 
+    /// Returns whether an absolute path lies on one of the job's volumes.
+    pub(super) fn has_on_a_volume(&self, path: &Path) -> bool {
+        self.volumes.iter().any(|volume| path.starts_with(&volume.mount.target))
+    }
+
     fn python_prefix(&self) -> Option<PathBuf> {
         self.interpreter.as_ref()?.prefix()
     }

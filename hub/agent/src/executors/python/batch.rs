@@ -26,7 +26,7 @@ use forge_event::{FailureCode, LeaseId};
 use forge_kernels::host::Stop;
 use forge_tasks::command::undeclared::Discarded;
 use forge_tasks::command::{
-    CallHasher, CallSums, EarlierCalls, FIELDS_BYTES_MAX, Outcome, Pattern, TaskResult, fields_of,
+    CallHasher, CallSums, EarlierCalls, FIELDS_BYTES_MAX, Outcome, PathSet, Pattern, TaskResult, fields_of,
 };
 use forge_tasks::python::record::{self, Status};
 use forge_tasks::python::{Call, Payload, Spec, VALUE_BYTES_MAX};
@@ -73,6 +73,8 @@ pub struct Batch<'a> {
     /// reported to the user.
     discarded: Discarded,
     deleted: Discarded,
+    removed: PathSet,
+    private: PathSet,
     folder: &'a Path,
     disk_bytes: u64,
     /// The maximum size of a pickled return value or exception that a worker may send.
@@ -115,6 +117,8 @@ impl<'a> Batch<'a> {
             patterns: spec.output_patterns(lease.shard),
             discarded: Discarded::default(),
             deleted: Discarded::default(),
+            removed: PathSet::default(),
+            private: PathSet::default(),
             folder,
             disk_bytes,
             value_bytes_max: disk_bytes.clamp(MEMORY_BYTES_MAX as u64, VALUE_BYTES_MAX - ADDED_BYTES_MAX),
@@ -221,8 +225,10 @@ impl<'a> Batch<'a> {
         let workspace = &process.worker.workspace;
         let required = &self.patterns[..self.spec.outputs.len()];
         let (found, mut problem) = outputs::collect(workspace, &self.patterns, required)?;
+        self.private = outputs::private(workspace, &found);
         if let Some(workdir) = workspace.workdir() {
             self.deleted = workdir.deleted_files();
+            self.removed = workdir.removed_paths();
             for path in outputs::lost_changes(workdir, &found) {
                 self.discard(&path);
             }
@@ -514,6 +520,8 @@ impl<'a> Batch<'a> {
             fields: self.fields,
             discarded: self.discarded,
             deleted: self.deleted,
+            removed: self.removed,
+            private: self.private,
             earlier: if self.earlier.count > 0 { Some(self.earlier) } else { None },
             ..TaskResult::default()
         };

@@ -11,6 +11,7 @@ mod records;
 mod request;
 mod warm;
 
+use super::command::absolute_paths::MissingFolders;
 use super::command::{Capture, Commands, Sandboxes, attempt_of, denials, writable_folders};
 use super::{Executor, TaskConfig};
 use crate::attempt::{AgentHost, Contents, Placement};
@@ -108,6 +109,8 @@ impl Calls {
             limits.disk_bytes = None;
         }
         let workspace = sandboxes.workspace(isolation, limits, access, files.inputs(), capture.host)?;
+        MissingFolders::find(spec.client.as_ref(), &workspace, &provided)
+            .check_files(&files.entries, capture.host.blobs())?;
         denials::note_placeholders(&files.entries, &workspace, capture.logs)?;
 
         let mut variables = attempt_of(capture.host)?.reproducibility_variables();

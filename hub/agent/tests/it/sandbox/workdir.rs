@@ -42,6 +42,14 @@ fn change_that_cannot_be_kept_fails_only_if_it_is_declared() {
 }
 
 #[test]
+fn deleted_folder_and_private_file_are_reported() {
+    let result =
+        Job::new(&SANDBOXES[0], in_workdir("rm -r data; touch open; umask 077; touch key"), &FILES).run(0).result;
+    assert_eq!(["data", "data/deep/b", "kept"].map(|path| result.removed.contains(path)), [true, true, false]);
+    assert_eq!(["key", "open"].map(|path| result.private.contains(path)), [true, false]);
+}
+
+#[test]
 fn new_cache_is_not_an_output() {
     let spec = in_workdir("mkdir -p cache/v; touch cache/CACHEDIR.TAG cache/v/a result");
     assert_eq!(Job::new(&SANDBOXES[0], spec, &FILES).run(0).outputs, ["result="]);
