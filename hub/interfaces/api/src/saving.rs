@@ -7,10 +7,12 @@
 use crate::private::{GENERATED_MARKERS, IGNORE_FILE, is_version_control};
 use crate::task::TaskOutput;
 use crate::tree::{FileEntry, FileType};
-use forge_event::Digest;
-use forge_tasks::command::{EntryKind, Pattern, TreeEntry, tree_digest};
+use forge_contract::adapter::{Blobs, Fault};
+use forge_event::{Digest, FailureCode};
+use forge_tasks::command::{EntryKind, Pattern, Slice, TaskResult, TreeEntry, tree_digest};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::ops::Bound;
 use utoipa::ToSchema;
 
 /// The endings of the file names of a user's scripts. A task's file replaces such a script only if the user has named
@@ -27,6 +29,10 @@ const SOURCES: &str = ".awk .bat .c .cc .cjs .class .cmake .cpp .cs .csh .cu .cx
     nextflow.config setup.cfg tox.ini";
 /// Maximum number of versions of one path that are remembered as safe to overwrite.
 const VERSIONS_MAX: usize = 4;
+/// Size of each read from a file that tasks may have appended to.
+const READ_BYTES: u64 = 1 << 20;
+/// The folder, at the top of the destination, to which clients move the files that saving would otherwise destroy.
+pub const BACKUP_FOLDER: &str = ".forge-backup";
 
 /// What a job's tasks have created or changed in their copies of a working directory.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, ToSchema)]
@@ -36,9 +42,17 @@ pub struct WorkdirChanges {
     /// The changed files, ordered by task, and within a task as in its `outputs`.
     pub files: Vec<FileChange>,
     /// Some of the files that tasks have deleted from their copies. `deleted_count` is the largest number that any one
-    /// task has deleted. Saving the changes never deletes a local file.
+    /// task has deleted.
     pub deleted: Vec<String>,
     pub deleted_count: u64,
+    /// The files and folders that were sent, that a task has deleted and that no task has written, as they were sent
+    /// and in the order of their paths. A client moves such a file aside if it is unchanged, and removes such a folder
+    /// if it is empty. Only the first page of the caller's own job has any.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub removed: Vec<FileChange>,
+    /// Whether `removed` is incomplete, because an agent could not report all of the files that a task has deleted.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_unlisted_deletions: bool,
     /// The tasks whose list of files the cluster has lost.
     pub lost_tasks: Vec<u32>,
     /// The `first_task` of the next page, if there is one.
@@ -46,7 +60,7 @@ pub struct WorkdirChanges {
 }
 
 /// A file as one task has created or changed it. If all tasks that wrote this path agree on its contents, `saved_path`
-/// is the path itself. Otherwise `saved_path` is inside `task_folder`.
+/// is the path itself. Otherwise, or if several tasks have appended to the file, `saved_path` is inside `task_folder`.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct FileChange {
     #[serde(flatten)]
@@ -103,7 +117,7 @@ pub fn unnamed_version_control<'p>(declared: &[Pattern], path: &'p str) -> Optio
 }
 
 /// Decides whether and where each file that a job's tasks have changed is saved. Pass all of the changes to
-/// [`SavingRule::observe`] before asking for a decision.
+/// [`SavingRule::observe`], and then call [`SavingRule::dispute_additions`], before asking for a decision.
 #[derive(Debug, Default)]
 pub struct SavingRule {
     /// Whether to apply stricter checks: new files that tools load automatically are refused, and YAML files, source
@@ -113,6 +127,8 @@ pub struct SavingRule {
     replaceable: BTreeMap<String, Vec<FileEntry>>,
     /// What tasks have left at each path, or `None` if they disagree. The keys are digests, to bound their size.
     versions: BTreeMap<Digest, Option<Digest>>,
+    /// Where the contents are stored of each file that several tasks have written alike, by the digest of its path.
+    repeated: BTreeMap<Digest, Slice>,
 }
 
 impl SavingRule {
@@ -126,15 +142,47 @@ impl SavingRule {
     }
 
     /// Records one task's version of a path, in order to detect paths on which tasks disagree. Returns the number of
-    /// distinct paths recorded so far.
+    /// records so far.
     pub fn observe(&mut self, entry: &TreeEntry) -> usize {
         let as_folder = Digest::default();
         let own = if entry.kind == EntryKind::Folder { as_folder } else { tree_digest([entry]) };
+        let key = Digest::of(entry.path.as_bytes());
+        if let Some(stored) = entry.stored()
+            && self.versions.get(&key) == Some(&Some(own))
+        {
+            self.repeated.insert(key, *stored);
+        }
         for (path, version) in parents(&entry.path).map(|folder| (folder, as_folder)).chain([(entry.path(), own)]) {
             let known = self.versions.entry(Digest::of(path.as_bytes())).or_insert(Some(version));
             known.take_if(|first| *first != version);
         }
-        self.versions.len()
+        self.versions.len() + self.repeated.len()
+    }
+
+    /// Treats each of the `sent` files to which several tasks have appended the same bytes as one on which they
+    /// disagree. A local run would have left all of those additions, so saving one of them would lose the others.
+    ///
+    /// # Errors
+    /// Any error from `blobs`, unless a file is lost.
+    pub fn dispute_additions(&mut self, sent: &[TreeEntry], blobs: &dyn Blobs) -> Result<(), Fault> {
+        for original in sent {
+            let key = Digest::of(original.path.as_bytes());
+            if let Some(stored) = self.repeated.get(&key)
+                && extends(stored, original, blobs)?
+            {
+                self.versions.insert(key, None);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether a task has left something of the same sort, a folder or not, at the path of `entry`.
+    fn is_written(&self, entry: &FileEntry) -> bool {
+        match self.versions.get(&Digest::of(entry.path.as_bytes())) {
+            Some(Some(version)) => (*version == Digest::default()) == (entry.r#type == FileType::Folder),
+            Some(None) => true,
+            None => false,
+        }
     }
 
     /// Returns whether `path` is a marker file that would make a folder of the job's inputs look like an environment or
@@ -160,6 +208,8 @@ impl SavingRule {
         let is_profile = parents(path).any(|folder| has_ending(folder, "profiles")) && has_ending(path, ".yaml");
         let refusal = if let Some(part) = unnamed_version_control(declared, path) {
             Some((part, "version control"))
+        } else if parts().next() == Some(BACKUP_FOLDER) {
+            Some((BACKUP_FOLDER, "it holds your backups"))
         } else if named == path {
             None
         } else if path.rsplit('/').next() == Some("HEAD") {
@@ -188,7 +238,96 @@ impl SavingRule {
             guarded: named != path && (has_ending(path, SCRIPTS) || (self.is_strict && steers_workflow)),
             replaces,
             // A file that replaces code counts as code even without the executable bit, since `sh` can still run it.
-            output: TaskOutput { code: replaces_code || is_code(&entry), entry, saved_path },
+            output: TaskOutput { code: replaces_code || is_code(&entry), private: false, entry, saved_path },
+        }
+    }
+}
+
+/// Returns whether the `stored` file starts with all of the `original` file, and is longer. A lost file cannot be saved
+/// anyway, and counts as no extension.
+fn extends(stored: &Slice, original: &TreeEntry, blobs: &dyn Blobs) -> Result<bool, Fault> {
+    let EntryKind::File { digest, .. } = &original.kind else { return Ok(false) };
+    if stored.bytes <= original.bytes() {
+        return Ok(false);
+    }
+    let mut hasher = blake3::Hasher::new();
+    let mut buffer = Vec::new();
+    while hasher.count() < original.bytes() {
+        buffer.resize(READ_BYTES.min(original.bytes() - hasher.count()) as usize, 0);
+        match blobs.read(&stored.digest, stored.offset + hasher.count(), &mut buffer) {
+            Err(Fault { code: FailureCode::BlobLost, .. }) => return Ok(false),
+            read => read?,
+        }
+        hasher.update(&buffer);
+    }
+    Ok(hasher.finalize() == digest.0)
+}
+
+/// Finds the files and folders that a job's tasks have deleted, among those that the job was sent.
+#[derive(Debug)]
+pub struct Deletions {
+    /// The inputs and their parent folders, by path.
+    sent: BTreeMap<String, FileEntry>,
+    /// The first task that has deleted each path.
+    deleted: BTreeMap<String, u32>,
+    is_incomplete: bool,
+}
+
+impl Deletions {
+    /// Starts without any deletions.
+    pub fn among(inputs: &[TreeEntry]) -> Deletions {
+        let mut sent = BTreeMap::new();
+        for input in inputs {
+            for folder in parents(&input.path) {
+                let entry = FileEntry { path: folder.into(), r#type: FileType::Folder, ..FileEntry::default() };
+                sent.insert(folder.to_owned(), entry);
+            }
+            sent.insert(input.path.clone(), FileEntry::from(input.clone()));
+        }
+        Deletions { sent, deleted: BTreeMap::new(), is_incomplete: false }
+    }
+
+    /// Adds what one task has deleted. `outputs` are sorted by path.
+    pub fn add(&mut self, task: u32, result: &TaskResult, outputs: &[TreeEntry]) {
+        let mut removed: Vec<&FileEntry> = Vec::new();
+        if let Some((first, last)) = result.removed.bounds().filter(|(first, last)| first <= last) {
+            for (path, entry) in self.sent.range::<str, _>((Bound::Included(first), Bound::Included(last))) {
+                let output = outputs.binary_search_by_key(&path.as_str(), TreeEntry::path).ok().map(|at| &outputs[at]);
+                let is_folder = entry.r#type == FileType::Folder;
+                let is_kept = output.is_some_and(|output| (output.kind == EntryKind::Folder) == is_folder);
+                if result.removed.contains(path) && !is_kept {
+                    removed.push(entry);
+                }
+            }
+        }
+        // The set can also cover files that this task never had, such as the inputs of another task.
+        let file_count = removed.iter().filter(|entry| entry.r#type != FileType::Folder).count();
+        if result.removed.is_empty() || file_count > result.deleted.names.len() + result.deleted.unnamed_count as usize
+        {
+            self.is_incomplete |= result.deleted.unnamed_count > 0;
+            removed = result.deleted.names.iter().filter_map(|name| self.sent.get(name)).collect();
+        }
+        for entry in removed {
+            self.deleted.entry(entry.path.clone()).or_insert(task);
+        }
+    }
+
+    /// Adds the deletions to `changes`. The `rule` must have observed the changes of all tasks.
+    pub fn list(mut self, rule: &SavingRule, changes: &mut WorkdirChanges) {
+        changes.has_unlisted_deletions = self.is_incomplete;
+        for (path, task) in self.deleted {
+            let Some(entry) = self.sent.remove(&path) else { continue };
+            if rule.is_written(&entry) {
+                changes.deleted.retain(|name| *name != path);
+                continue;
+            }
+            let mut change = rule.decide(task, "", entry, &[]);
+            // Without its `.gitignore`, a private file could end up in the user's next commit.
+            if change.refusal.is_none() && !has_ending(&path, ".gitignore") {
+                change.output.saved_path = path;
+                change.replaces.clear();
+                changes.removed.push(change);
+            }
         }
     }
 }
@@ -214,6 +353,31 @@ mod tests {
         rule.add_replaceable(FileEntry { executable: true, ..file("configure") });
         rule.add_replaceable(file("data"));
         assert_eq!(["configure", "data"].map(|path| rule.decide(0, "0", file(path), &[]).output.code), [true, false]);
+    }
+
+    #[test]
+    fn deleted_folder_is_listed_whole_except_for_what_a_task_has_written() {
+        let file = |path: &str| TreeEntry::of_blob(path.into(), Digest::default(), 1);
+        let sent = ["keep", "out/1", "out/2", "out/3", "out/old/4"].map(file);
+        let marked =
+            [("keep", false), ("out", false), ("out/1", true), ("out/3", true), ("out/old", true), ("out/old/4", true)];
+        let mut result =
+            TaskResult { removed: forge_tasks::command::PathSet::at_least(&marked), ..TaskResult::default() };
+        result.deleted.unnamed_count = 3;
+        let list = |result: &TaskResult| {
+            let mut rule = SavingRule::default();
+            rule.observe(&file("out/2"));
+            rule.observe(&file("out/3"));
+            let mut deletions = Deletions::among(&sent);
+            deletions.add(0, result, &[file("out/2")]);
+            let mut changes = WorkdirChanges::default();
+            deletions.list(&rule, &mut changes);
+            let paths = Vec::from_iter(changes.removed.into_iter().map(|change| change.output.saved_path));
+            (paths.join(" "), changes.has_unlisted_deletions)
+        };
+        assert_eq!(list(&result), ("out/1 out/old out/old/4".to_owned(), false));
+        result.deleted.unnamed_count = 2;
+        assert_eq!(list(&result), (String::new(), true));
     }
 
     #[test]

@@ -119,12 +119,15 @@ pub struct TaskOutput {
     /// Whether the file is source code or executable. Clients tell the user when they create or change such a file.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub code: bool,
+    /// Whether the task has made the file readable only by its owner. Clients save such a file with that mode.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub private: bool,
 }
 
 impl TaskOutput {
     /// Describes an entry that is saved under `saved_path`.
     pub fn new(entry: FileEntry, saved_path: String) -> TaskOutput {
-        TaskOutput { code: crate::saving::is_code(&entry), entry, saved_path }
+        TaskOutput { code: crate::saving::is_code(&entry), private: false, entry, saved_path }
     }
 
     /// Pairs each output file of a task with its `saved_path`. `values` are the task's [`TaskList::values`].
