@@ -128,8 +128,8 @@ fn folder_that_is_both_input_and_output_is_updated_in_place() {
     shell(&home, "mkdir db; cd db; echo 1 > rows; chmod 600 rows; echo c > config; echo > old");
     forge(&home, "run --input db --output db", "echo 2 >> db/rows; rm db/old")
         .with(0)
-        .and_error("deleted 1 input file, such as `db/old`");
-    assert_eq!(shell(&home, "cat db/rows; stat -c %a db/rows"), "1\n2\n600\n");
+        .and_error("moved to `.forge-backup/db/old.~1~`");
+    assert_eq!(shell(&home, "cat db/rows; stat -c %a db/rows; ls db"), "1\n2\n600\nconfig\nrows\n");
     assert_eq!(forge(&home, "run --after last=. -- cat db/config", "").with(0).stdout, "c\n");
     home.run(&["job", "delete", ""]).with(2);
 }
@@ -142,11 +142,15 @@ fn tasks_in_a_working_directory_merge_their_results_and_keep_their_differences_a
     let script =
         "n=$FORGE_PARAM_n; mkdir -p out; echo $n > out/$n; echo $n >> log; ln -sf out/$n last; rm old; [ $n = 1 ]";
     // The second run replaces what the first has saved, because that is sent with the folder.
-    for extra in ["", "date +%N > log; "] {
+    for (number, extra) in [(1, ""), (2, "date +%N > log; ")] {
+        shell(&home, "touch old");
         let run = forge(&home, "run --workdir . --each n=1,2", &format!("{extra}{script}")).with(3);
         assert!(!run.stderr.contains("warning"), "{}", run.stderr);
-        run.and_error("kept here: `old`");
-        assert_eq!(shell(&home, "cat old log out/* n-2/last; tail -qn +2 n-*/log"), "start\n1\n2\n2\n1\n2\n");
+        run.and_error(&format!("moved to `.forge-backup/old.~{number}~`"));
+        assert_eq!(
+            shell(&home, "test ! -e old && cat log out/* n-2/last; tail -qn +2 n-*/log"),
+            "start\n1\n2\n2\n1\n2\n"
+        );
     }
 }
 

@@ -88,6 +88,7 @@ impl Home {
             command.env_remove(name);
         }
         command.env("XDG_STATE_HOME", self.path("state")).env("XDG_CONFIG_HOME", self.path("config"));
+        command.env("XDG_CACHE_HOME", self.path("cache"));
         command.env("FORGE_CONFIG_DIR", self.path("contexts")).args(arguments).stdin(Stdio::null());
         command
     }

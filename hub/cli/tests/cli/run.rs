@@ -114,6 +114,7 @@ fn retry_replaces_and_adds_inputs_and_keeps_the_successful_rows() {
 fn single_command_behaves_like_a_local_one() {
     let (home, _dev) = start(&[("made", "stale")]);
     forge(&home, "run --output made", "echo fresh > made").with(0).and_error("replaced `made`");
+    assert_eq!(fs::read_to_string(home.path("project/.forge-backup/made.~1~")).expect("a backup"), "stale");
     let run = forge(&home, "run --output made", r"printf 'a\377\033[0m'; printf oops >&2; echo fresh > made").with(0);
     assert_eq!((&*run.stdout, &*run.stderr), ("a\u{ff}\u{1b}[0m", "oops"));
     assert_eq!(fs::read_to_string(home.path("project/made")).expect("a file"), "fresh\n");

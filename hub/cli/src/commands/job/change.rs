@@ -12,6 +12,7 @@ use crate::terminal::output::{self, Format, to_json};
 use clap::Args;
 use forge_api::change::{ChangeRequest, RetryRequest};
 use forge_api::job::Job;
+use forge_api::tree::InputTree;
 use forge_client::{Body, Request};
 use serde_json::json;
 use std::path::Path;
@@ -110,7 +111,11 @@ async fn finish(session: &Session, id: &str) -> CommandResult {
         return watch::finish(session, id).await;
     };
     let outputs = Vec::from_iter(spec.all_outputs().cloned());
-    let save = Save::new(folder.as_ref(), Existing::Replace(&outputs)).await?;
+    let mut save = Save::new(folder.as_ref(), Existing::Replace(&outputs)).await?;
+    if spec.inputs.is_some() && !spec.workdir {
+        let sent: InputTree = session.client.json(Request::get(format!("/v1/jobs/{id}/inputs"))).await?;
+        save.set_sent(sent.files);
+    }
     if session.global.format == Format::Id {
         output::out(&format!("{id}\n"));
     }

@@ -26,6 +26,7 @@ use crate::terminal::fail::{CommandResult, Failure};
 use crate::terminal::output::{self, Format};
 use forge_api::job::Job;
 use forge_api::readable::counted;
+use forge_api::tree::FileEntry;
 use forge_client::{Body, Request};
 use request::Prepared;
 use serde::Deserialize;
@@ -52,7 +53,7 @@ pub async fn run(session: &Session, options: &RunOptions) -> CommandResult {
     let Prepared { mut body, mut blobs, task_count, inputs, .. } = prepared;
     // Create the folder for the outputs now, so that a failure does not come after hours of computing.
     let outputs = options.all_outputs();
-    let save = match options.save_folder() {
+    let mut save = match options.save_folder() {
         Some(folder) => Some(Save::new(folder, Existing::Replace(&outputs)).await?),
         None => None,
     };
@@ -68,6 +69,9 @@ pub async fn run(session: &Session, options: &RunOptions) -> CommandResult {
     if !inputs.files.is_empty() {
         let manifest = [upload::copy_remote(session, &inputs).await?, blobs.add_inputs(&inputs)?].concat();
         body["spec"]["inputs"] = json!(blobs.add_manifest(&manifest));
+        if let Some(save) = &mut save {
+            save.set_sent(manifest.into_iter().map(|file| FileEntry::from(file.entry)));
+        }
     }
     upload::all(session, blobs).await?;
     if !options.is_detached() {

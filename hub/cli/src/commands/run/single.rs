@@ -15,7 +15,6 @@ use forge_api::Code;
 use forge_api::explain::{Explanation, Reason};
 use forge_api::job::{Job, JobState};
 use forge_api::readable::bytes;
-use forge_api::readable::counted;
 use forge_api::remedy::{RaisedLimit, Suggestion};
 use forge_api::requests::ReasonRequest;
 use forge_api::task::{Cause, Task, TaskScope, TaskState};
@@ -128,7 +127,7 @@ async fn follow(
         let (Some(save), None) = (&save, &options.workdir) else { return Ok(Some(task)) };
         try_join(
             save.add_tasks(session, id, std::slice::from_ref(&task)),
-            note_deleted_inputs(session, options, id, &task),
+            remove_deleted_inputs(session, options, id, &task, save),
         )
         .await?;
         Ok::<_, Failure>(Some(task))
@@ -213,27 +212,30 @@ async fn final_task(session: &Session, id: &str) -> Result<Option<Task>, Failure
     }
 }
 
-/// Reports the input files that the task has deleted. Saving never deletes their local copies, which matters in a
-/// folder such as a Git repository.
-async fn note_deleted_inputs(session: &Session, options: &RunOptions, id: &str, task: &Task) -> Result<(), Failure> {
+/// Moves aside the input files that the task has deleted from a folder that is also an output.
+async fn remove_deleted_inputs(
+    session: &Session,
+    options: &RunOptions,
+    id: &str,
+    task: &Task,
+    save: &Save,
+) -> Result<(), Failure> {
     if task.outputs.is_empty() || options.inputs.is_empty() {
         return Ok(());
     }
     let given: InputTree = session.client.json(Request::get(format!("/v1/jobs/{id}/inputs"))).await?;
     let declared = Inputs::new(&options.all_outputs());
     let kept = BTreeSet::from_iter(task.outputs.iter().map(|output| &output.entry.path));
-    let paths = given.files.iter().filter(|file| file.r#type != FileType::Folder).map(|file| &file.path);
+    let files = given.files.iter().filter(|file| file.r#type != FileType::Folder);
     // An input that matches an output pattern comes back as an output, unless the task has deleted it.
-    let deleted = Vec::from_iter(paths.filter(|path| declared.is_output(path) && !kept.contains(path)));
-    if let Some(first) = deleted.first() {
-        output::note(
-            session.global.format,
-            &format!(
-                "the task deleted {}, such as `{first}`, but saving deletes nothing here; for an exact copy, run `forge job result {id} --save NEW_DIR`",
-                counted(deleted.len() as u64, "input file")
-            ),
-        );
+    let deleted = Vec::from_iter(files.filter(|file| declared.is_output(&file.path) && !kept.contains(&file.path)));
+    // The outputs of a task that has failed may be incomplete.
+    if task.state == TaskState::Succeeded {
+        for file in &deleted {
+            save.remove_input(task.task, file);
+        }
     }
+    save.warn_of_kept(deleted.iter().map(|file| &file.path));
     Ok(())
 }
 

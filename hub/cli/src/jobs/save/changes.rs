@@ -3,6 +3,7 @@
 //! The hub applies the [rule for saving](forge_api::saving). This adds the checks that need the local folder, as the
 //! Python client does in `_changes.py`.
 
+use super::history::is_write_protected;
 use super::names::Protected;
 use super::{DOWNLOADS_MAX, Save};
 use crate::arguments::input_filter::{absolute, is_generated};
@@ -54,7 +55,7 @@ impl Changes {
 }
 
 impl Save {
-    /// Saves the changes of a job's tasks, and lists what they have deleted.
+    /// Saves the changes of a job's tasks, and moves aside what they have deleted.
     pub async fn add_changes(&mut self, session: &Session, job: &Job, scope: TaskScope) -> Result<(), Failure> {
         let url = format!("/v1/jobs/{}", job.id);
         let failed_only = scope == TaskScope::FailedOnly;
@@ -79,13 +80,20 @@ impl Save {
         let home = std::env::home_dir().and_then(|home| home.canonicalize().ok());
         self.allows_hidden |= all.own && self.local_path().canonicalize().ok() != home;
 
+        // Deletions come first, because a task may have put a folder in the place of a file, or the reverse. In reverse
+        // order, a folder follows its contents.
+        for change in all.removed.iter().rev().filter(|change| self.refusal(change).is_none()) {
+            self.remove(&change.output.entry);
+        }
+        self.warn_of_kept(all.removed.iter().map(|change| &change.output.entry.path).chain(&all.deleted));
+        self.tally().has_unlisted_deletions = all.has_unlisted_deletions;
+
+        for version in all.files.iter().flat_map(|change| &change.replaces) {
+            self.history.add_sent(version);
+        }
         let format = session.global.format;
         let tasks = self.place(format, all.files, &mut changes);
         self.changes = Some(changes);
-        if !all.deleted.is_empty() {
-            let deleted = list_paths(&all.deleted.into_iter().collect(), all.deleted_count);
-            output::note(format, &format!("deleted by the job, but kept here: {deleted}"));
-        }
         let add = async |(task, outputs): (u32, Vec<TaskOutput>)| {
             self.add_files(session, &format!("{url}/tasks/{task}"), "", task, &outputs).await
         };
@@ -129,16 +137,13 @@ impl Save {
         if !differing.is_empty() {
             output::note(
                 format,
-                &format!(
-                    "the tasks wrote different versions of the same files, which go to {}",
-                    list_paths(&differing, 0)
-                ),
+                &format!("several tasks changed the same files, so their versions go to {}", list_paths(&differing, 0)),
             );
         }
         if !displaced.is_empty() {
             let versions = list_paths(&displaced, 0);
             output::warn(&format!(
-                "keeping local files that were not sent or have changed since; \
+                "keeping local files that were not sent or have changed since, or are write-protected; \
                  the job's versions are saved as {versions}"
             ));
         }
@@ -196,6 +201,9 @@ impl Save {
         if entry.r#type == FileType::Folder {
             return found.is_dir();
         }
+        if is_write_protected(&local) {
+            return holds(&local, entry);
+        }
         let versions = Vec::from_iter(change.replaces.iter().filter(|version| version.path == *saved_path));
         let is_unsent_output = versions.is_empty() && change.declared && found.is_file();
         is_unsent_output || versions.into_iter().chain([entry]).any(|version| holds(&local, version))
@@ -203,7 +211,7 @@ impl Save {
 }
 
 /// Returns whether a local file or link has the contents of an entry.
-fn holds(local: &Path, entry: &FileEntry) -> bool {
+pub(super) fn holds(local: &Path, entry: &FileEntry) -> bool {
     match &entry.target {
         Some(target) => local.read_link().is_ok_and(|found| found == Path::new(target)),
         None => {

@@ -3,12 +3,13 @@
 //! Every step below the folder is relative to an open directory and refuses symbolic links, so neither a name nor a
 //! link, even one that appears meanwhile, leads outside.
 
+use forge_api::saving::{BACKUP_FOLDER, parents};
 use forge_api::tree::FileEntry;
 use forge_tasks::command::check_path;
 use rustix::fs::{AtFlags, Mode, OFlags};
 use rustix::io::Errno;
 use std::fs::File;
-use std::io;
+use std::io::{self, Write};
 use std::os::fd::OwnedFd;
 use std::path::Path;
 
@@ -16,6 +17,10 @@ const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::
 /// The mode of new folders and executable files, before the umask is applied.
 const MODE_ALL: Mode = Mode::from_raw_mode(0o777);
 const MODE_PLAIN: Mode = Mode::from_raw_mode(0o666);
+const NEW_FILE: OFlags = OFlags::RDWR.union(OFlags::CREATE).union(OFlags::EXCL).union(OFlags::CLOEXEC);
+/// The files that keep the backup folder out of uploads and out of Git. The tag lacks the standard signature, so that
+/// backup programs do not skip the folder.
+const BACKUP_MARKERS: [(&str, &str); 2] = [("CACHEDIR.TAG", ""), (".gitignore", "*\n")];
 
 /// What to do if something else already has the name of what is being saved.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -35,6 +40,8 @@ pub struct Folder(OwnedFd);
 /// A file that has a temporary name until it is committed, and is removed otherwise.
 pub struct Staged {
     pub file: File,
+    /// Whether only the owner may have access, even if the file that this one replaces was shared.
+    pub is_private: bool,
     directory: OwnedFd,
     temporary: String,
     name: String,
@@ -87,6 +94,56 @@ impl Folder {
         Ok(rustix::fs::symlinkat(target, &directory, &name)?)
     }
 
+    /// Removes a folder if it is empty.
+    pub fn remove_empty_folder(&self, path: &str) -> io::Result<()> {
+        let (directory, name) = self.enter(path)?;
+        Ok(rustix::fs::unlinkat(&directory, &name, AtFlags::REMOVEDIR)?)
+    }
+
+    /// Moves a file or a link into the backup folder, as in `.forge-backup/results/a.csv.~1~`, and returns that path.
+    /// The number is the first that is free, so no backup replaces another.
+    pub fn move_aside(&self, path: &str) -> io::Result<String> {
+        let (directory, name) = self.enter(path)?;
+        for (marker, contents) in BACKUP_MARKERS {
+            let (backups, marker) = self.enter(&format!("{BACKUP_FOLDER}/{marker}"))?;
+            match rustix::fs::openat(&backups, &marker, NEW_FILE, MODE_PLAIN) {
+                Err(Errno::EXIST) => {}
+                created => File::from(created?).write_all(contents.as_bytes())?,
+            }
+        }
+        // Each folder gets the mode of the original, because that may be all that keeps its files private.
+        for folder in parents(path) {
+            let mode = Mode::from_raw_mode(rustix::fs::statat(&self.0, folder, AtFlags::empty())?.st_mode);
+            let (parent, folder_name) = self.enter(&format!("{BACKUP_FOLDER}/{folder}"))?;
+            match rustix::fs::mkdirat(&parent, &folder_name, mode | Mode::RWXU) {
+                Ok(()) | Err(Errno::EXIST) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        let (backups, _) = self.enter(&format!("{BACKUP_FOLDER}/{path}"))?;
+        let mut number = 1u64;
+        // Creating the backup claims its name, even if another process is saving to the same folder.
+        let (backup_name, mut backup) = loop {
+            let candidate = format!("{name}.~{number}~");
+            match rustix::fs::openat(&backups, &candidate, NEW_FILE, Mode::RUSR | Mode::WUSR) {
+                Err(Errno::EXIST) => number += 1,
+                created => break (candidate, File::from(created?)),
+            }
+        };
+        match rustix::fs::renameat(&directory, &name, &backups, &backup_name) {
+            // The file is on another file system that is mounted inside this folder.
+            Err(Errno::XDEV) => {
+                let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+                let mut original = File::from(rustix::fs::openat(&directory, &name, flags, Mode::empty())?);
+                io::copy(&mut original, &mut backup)?;
+                backup.sync_all()?;
+                rustix::fs::unlinkat(&directory, &name, AtFlags::empty())?;
+            }
+            renamed => renamed?,
+        }
+        Ok(format!("{BACKUP_FOLDER}/{path}.~{number}~"))
+    }
+
     /// Returns whether anything has this path.
     pub fn has(&self, path: &str) -> bool {
         rustix::fs::statat(&self.0, path, AtFlags::SYMLINK_NOFOLLOW).is_ok()
@@ -112,12 +169,19 @@ impl Folder {
         self.stage_with_mode(path, if entry.executable { MODE_ALL } else { MODE_PLAIN })
     }
 
+    /// Like [`Folder::stage_entry`], but only the owner ever has access to the file.
+    pub fn stage_private(&self, path: &str, entry: &FileEntry) -> io::Result<Staged> {
+        let mode = if entry.executable { Mode::RWXU } else { Mode::RUSR | Mode::WUSR };
+        let mut staged = self.stage_with_mode(path, mode)?;
+        staged.is_private = true;
+        Ok(staged)
+    }
+
     fn stage_with_mode(&self, path: &str, mode: Mode) -> io::Result<Staged> {
         let (directory, name) = self.enter(path)?;
         let temporary = format!(".forge-{:016x}.part", rand::random::<u64>());
-        let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-        let file = rustix::fs::openat(&directory, &temporary, flags, mode)?;
-        Ok(Staged { file: file.into(), directory, temporary, name })
+        let file = rustix::fs::openat(&directory, &temporary, NEW_FILE, mode)?;
+        Ok(Staged { file: file.into(), is_private: false, directory, temporary, name })
     }
 }
 
@@ -164,7 +228,6 @@ impl Drop for Staged {
 mod tests {
     use super::*;
     use std::fs;
-    use std::io::Write;
     use std::os::unix::fs::symlink;
 
     #[test]

@@ -100,11 +100,12 @@ impl<'a> Links<'a> {
         };
         let is_saved_file = existing.is_ok_and(|found| save.tally().saved.contains(&(found.dev(), found.ino())));
         let is_first_link = save.tally().links.insert(path.clone());
-        save.folder.add_link(
-            path,
-            target,
-            OnConflict::replace_if(is_first_link && !is_saved_file && save.may_replace(link)),
-        )?;
+        let on_conflict = OnConflict::replace_if(is_first_link && !is_saved_file && save.may_replace(link));
+        let occupant = save.occupant(path, target, on_conflict)?;
+        let backup = save.back_up(path, occupant)?;
+        save.tally().backups.extend(backup);
+        save.folder.add_link(path, target, on_conflict)?;
+        save.history.record(path, target, occupant);
         save.tally().record(link, effect);
         Ok(())
     }

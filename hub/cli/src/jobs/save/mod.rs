@@ -3,6 +3,7 @@
 mod changes;
 pub mod copies;
 mod folder;
+mod history;
 mod links;
 mod names;
 pub mod results;
@@ -11,13 +12,14 @@ mod tree;
 mod unpack;
 
 use crate::remote::{self, bucket::Bucket};
-use crate::session::Session;
+use crate::session::{Session, xdg_folder};
 use crate::terminal::fail::{Failure, OTHER};
 use crate::terminal::output::{self};
 use changes::Changes;
-use folder::{Folder, OnConflict};
+use folder::{Folder, OnConflict, Staged};
 use forge_api::Code;
 use forge_api::readable::{bytes, counted};
+use forge_api::saving::parents;
 use forge_api::task::{Task, TaskOutput};
 use forge_api::tree::{FileEntry, FileType};
 use forge_client::Request;
@@ -25,15 +27,17 @@ use forge_event::Digest;
 use forge_tasks::command::Pattern;
 use futures::TryStreamExt;
 use futures::{StreamExt, stream};
+use history::{History, Occupant, is_write_protected};
 use links::Links;
 use names::{Protected, check, pattern_for_any_task};
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Seek, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
-use tally::Tally;
+use tally::{Effect, Tally};
 use unpack::Unpacker;
 
 /// Number of concurrent downloads.
@@ -50,7 +54,7 @@ pub enum Existing<'a> {
     /// The local file stays, and the output is reported as not saved.
     Keep,
     /// The local file is replaced, as if the program had run here. Only outputs that match these `--output` options are
-    /// saved.
+    /// saved. Contents that the job was not sent, and that no job has produced, are moved to the backup folder first.
     Replace(&'a [String]),
 }
 
@@ -58,6 +62,7 @@ pub enum Existing<'a> {
 pub struct Save {
     folder: Folder,
     path: PathBuf,
+    history: History,
     /// The destination bucket if `path` is a URL, with the temporary directory in which `folder` stages the files.
     bucket: Option<(Bucket, tempfile::TempDir)>,
     /// The `--output` patterns whose matches may replace local files. `None` for [`Existing::Keep`].
@@ -89,6 +94,9 @@ impl Save {
         let folder = Folder::create(local_path);
         let folder = folder.map_err(|error| Failure::usage(format!("cannot save to {}: {error}", path.display())))?;
         let allows_hidden = local_path.read_dir().is_ok_and(|mut entries| entries.next().is_none());
+        let records = if bucket.is_some() { None } else { xdg_folder("XDG_CACHE_HOME", ".cache") };
+        let root = local_path.canonicalize().unwrap_or_else(|_| local_path.into());
+        let history = History::new(root, records.map(|cache| cache.join("forge/saved")));
         let declared = match existing {
             Existing::Keep => None,
             Existing::Replace(outputs) => Some(outputs.iter().map(|output| pattern_for_any_task(output)).collect()),
@@ -96,6 +104,7 @@ impl Save {
         Ok(Save {
             folder,
             path: path.into(),
+            history,
             declared,
             changes: None,
             allows_hidden,
@@ -104,6 +113,13 @@ impl Save {
             tally: Mutex::default(),
             downloads: tokio::sync::Semaphore::new(DOWNLOADS_MAX),
         })
+    }
+
+    /// Notes the files that the job was sent. An output replaces such a file without a backup.
+    pub fn set_sent(&mut self, files: impl IntoIterator<Item = FileEntry>) {
+        for file in files {
+            self.history.add_sent(&file);
+        }
     }
 
     fn local_path(&self) -> &Path {
@@ -158,6 +174,84 @@ impl Save {
     fn may_replace(&self, output: &TaskOutput) -> bool {
         let Some(changes) = &self.changes else { return self.declared.is_some() };
         changes.decided.get(&output.saved_path).is_some_and(|change| self.has_room(change))
+    }
+
+    /// Creates the temporary file for an output. The output is private if the task has made it so, or if the user's
+    /// file of that name is.
+    fn stage(&self, output: &TaskOutput) -> io::Result<Staged> {
+        let is_private = |path: &str| {
+            self.local_path().join(path).metadata().is_ok_and(|found| found.is_file() && found.mode() & 0o077 == 0)
+        };
+        if output.private || is_private(&output.entry.path) || is_private(&output.saved_path) {
+            self.folder.stage_private(&output.saved_path, &output.entry)
+        } else {
+            self.folder.stage_entry(&output.saved_path, &output.entry)
+        }
+    }
+
+    /// Moves a complete file with the digest `version` to `path`, with a backup if it replaces the user's own contents.
+    fn commit(&self, staged: Staged, path: &str, version: &str, on_conflict: OnConflict) -> io::Result<Effect> {
+        let occupant = self.occupant(path, version, on_conflict)?;
+        let effect = self.tally().commit_with_backup(staged, on_conflict, || self.back_up(path, occupant))?;
+        self.history.record(path, version, occupant);
+        Ok(effect)
+    }
+
+    /// Returns whose contents an output would replace. Fails if they are write-protected.
+    fn occupant(&self, path: &str, version: &str, on_conflict: OnConflict) -> io::Result<Occupant> {
+        match on_conflict {
+            OnConflict::Replace => self.history.occupant(path, version),
+            OnConflict::Fail => Ok(Occupant::Disposable),
+        }
+    }
+
+    /// Moves a file to the backup folder if replacing it would lose its contents, and returns where it is then.
+    fn back_up(&self, path: &str, occupant: Occupant) -> io::Result<Option<String>> {
+        if occupant == Occupant::Unsent { self.move_aside(path).map(Some) } else { Ok(None) }
+    }
+
+    /// Moves a file to the backup folder, and returns its new path as the user would type it.
+    fn move_aside(&self, path: &str) -> io::Result<String> {
+        let backup = self.path.join(self.folder.move_aside(path)?);
+        Ok(backup.strip_prefix(".").unwrap_or(&backup).display().to_string())
+    }
+
+    /// Moves aside an input that a task has deleted, unless it is write-protected or has changed since it was sent. A
+    /// folder is removed if it is empty.
+    fn remove(&self, sent: &FileEntry) {
+        let local = self.local_path().join(&sent.path);
+        if sent.r#type == FileType::Folder {
+            if local.is_dir() {
+                // This fails if the folder has files that the task did not have, and those must stay.
+                let _ = self.folder.remove_empty_folder(&sent.path);
+            }
+            return;
+        }
+        // Deleting the copy of a linked folder stands for deleting the link, and not the files behind it.
+        let is_behind_link = parents(&sent.path).any(|folder| self.local_path().join(folder).is_symlink());
+        if !is_behind_link && !is_write_protected(&local) && changes::holds(&local, sent) {
+            match self.move_aside(&sent.path) {
+                Ok(backup) => self.tally().deleted.extend([backup]),
+                Err(error) => self.note(&sent.path, Err(io::Error::other(format!("cannot move it aside: {error}")))),
+            }
+        }
+    }
+
+    /// Like [`Save::remove`], for a job without a working directory. A file stays if no output could have replaced it.
+    pub fn remove_input(&self, task: u32, sent: &FileEntry) {
+        if self.admit(task, &TaskOutput::new(sent.clone(), sent.path.clone())).is_ok() {
+            self.remove(sent);
+        }
+    }
+
+    /// Warns of those of the `deleted` files that are still in the folder.
+    pub fn warn_of_kept<'p>(&self, deleted: impl IntoIterator<Item = &'p String>) {
+        let is_kept =
+            |path: &&String| self.local_path().join(path).symlink_metadata().is_ok_and(|found| !found.is_dir());
+        let kept = BTreeSet::from_iter(deleted.into_iter().filter(is_kept).cloned());
+        if !kept.is_empty() {
+            output::warn(&format!("deleted by the job, but kept here: {}", output::list_paths(&kept, 0)));
+        }
     }
 
     /// Saves the outputs of some tasks.
@@ -354,7 +448,7 @@ impl Save {
     fn write(&self, name: &str, contents: &[u8]) {
         let written = self.folder.stage(name).and_then(|mut staged| {
             staged.file.write_all(contents)?;
-            self.tally().commit(staged, OnConflict::Replace).map(drop)
+            self.commit(staged, name, &Digest::of(contents).to_string(), OnConflict::Replace).map(drop)
         });
         self.note(name, written);
     }
@@ -393,6 +487,11 @@ impl Save {
             self.note(".", self.folder.sync());
         }
         self.tally().report();
+        if self.tally().has_unlisted_deletions {
+            let detail = "a task has deleted more files than its agent could report, so some of them are still here";
+            let fix = "delete those files here too; if the agent has release 0.4, upgrade it";
+            return Err(Failure::new(OTHER, "not_saved", detail.to_owned()).with_fix(fix));
+        }
         if self.tally().skipped == 0 {
             return Ok(());
         }

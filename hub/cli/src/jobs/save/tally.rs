@@ -8,7 +8,7 @@ use forge_api::task::TaskOutput;
 use std::collections::{BTreeSet, HashSet};
 use std::fs::{File, Permissions};
 use std::io;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::Path;
 
 /// Maximum number of files that are named as not saved.
@@ -33,8 +33,13 @@ pub struct Tally {
     /// overwritten with different contents.
     code: BTreeSet<String>,
     replaced: BTreeSet<String>,
+    /// Where the user's files are kept that outputs have replaced. `deleted` has those that tasks have deleted.
+    pub backups: BTreeSet<String>,
+    pub deleted: BTreeSet<String>,
     pub skipped: u64,
     pub has_lost_files: bool,
+    /// Whether files that a task has deleted may still be in place, because the hub could not list them.
+    pub has_unlisted_deletions: bool,
     /// The protected paths, such as `.git`, that the user has already been warned about.
     pub protected: HashSet<String>,
 }
@@ -59,6 +64,17 @@ impl Tally {
 
     /// Moves a downloaded file into place and counts it. An identical file is no conflict.
     pub fn commit(&mut self, staged: Staged, on_conflict: OnConflict) -> io::Result<Effect> {
+        self.commit_with_backup(staged, on_conflict, || Ok(None))
+    }
+
+    /// Like [`Tally::commit`], but calls `back_up` just before a file is replaced. That returns where it has put the
+    /// file, if anywhere.
+    pub fn commit_with_backup(
+        &mut self,
+        staged: Staged,
+        on_conflict: OnConflict,
+        back_up: impl FnOnce() -> io::Result<Option<String>>,
+    ) -> io::Result<Effect> {
         let identity = |file: &File| file.metadata().map(|metadata| (metadata.dev(), metadata.ino()));
         let mut saved_identity = identity(&staged.file)?;
         let bytes = staged.file.metadata()?.len();
@@ -76,11 +92,20 @@ impl Tally {
             Some(existing) if on_conflict == OnConflict::Replace && !self.saved.contains(&identity(&existing)?) => {
                 // Keep the old read and write permissions, so that a private file stays private. Shifting by two turns
                 // each read bit into its execute bit, so only those who may read the file may run it.
-                let old_mode = existing.metadata()?.mode();
+                let mut old_mode = existing.metadata()?.mode();
+                if staged.is_private {
+                    old_mode &= 0o700;
+                }
+                // The permissions of a group must not pass to another group.
+                let group = existing.metadata()?.gid();
+                if staged.file.metadata()?.gid() != group && fchown(&staged.file, None, Some(group)).is_err() {
+                    old_mode &= !0o070;
+                }
                 let new_mode = staged.file.metadata()?.mode();
                 let executable_where_readable = new_mode & (old_mode >> 2) & 0o111;
                 staged.file.set_permissions(Permissions::from_mode((old_mode & 0o666) | executable_where_readable))?;
                 let differs = existing.metadata()?.len() != bytes || hash(&existing)? != hash(&staged.file)?;
+                self.backups.extend(back_up()?);
                 staged.commit()?;
                 let becomes_executable = new_mode & !old_mode & 0o100 != 0;
                 if differs || becomes_executable { Effect::Replaced } else { Effect::Unchanged }
@@ -110,10 +135,21 @@ impl Tally {
         if !self.replaced.is_empty() {
             output::tell(&format!("replaced {}", output::list_paths(&self.replaced, 0)));
         }
+        if !self.backups.is_empty() {
+            let backups = output::list_paths(&self.backups, 0);
+            output::warn(&format!(
+                "the job has replaced files that it was not sent; your versions are kept as {backups}"
+            ));
+        }
+        if !self.deleted.is_empty() {
+            output::tell(&format!("deleted by the job, and moved to {}", output::list_paths(&self.deleted, 0)));
+        }
         if !self.code.is_empty() {
             output::tell(&format!("new or changed code: {}", output::quote_paths(&self.code)));
         }
         self.replaced.clear();
+        self.backups.clear();
+        self.deleted.clear();
         self.code.clear();
     }
 

@@ -29,7 +29,8 @@ impl Save {
     pub async fn download_tree(&self, session: &Session, url: &str, entries: Vec<FileEntry>) -> Result<(), Failure> {
         let (files, others): (Vec<_>, Vec<_>) = entries.into_iter().partition(|entry| entry.r#type == FileType::File);
         // These are a task's inputs, which no agent has written, so code among them is not reported.
-        let as_output = |entry: FileEntry| TaskOutput { saved_path: entry.path.clone(), code: false, entry };
+        let as_output =
+            |entry: FileEntry| TaskOutput { saved_path: entry.path.clone(), code: false, private: false, entry };
         let files = Vec::from_iter(files.into_iter().map(as_output));
         let files = Vec::from_iter(&files);
         // `download` returns the files that it could not save, because it stopped at a lost one.

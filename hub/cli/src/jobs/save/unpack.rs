@@ -2,6 +2,7 @@
 //! temporary name, and renamed only once its digest has been verified.
 
 use super::folder::{OnConflict, Staged};
+use super::history::version_of;
 use super::tally::Effect;
 use super::{Save, has_digest};
 use forge_api::task::TaskOutput;
@@ -38,8 +39,7 @@ impl<'a> Unpacker<'a> {
     /// send that file again from its start.
     pub fn write(&mut self, mut chunk: &[u8]) -> Result<(), Error> {
         while let [file, rest @ ..] = self.rest {
-            let stage =
-                || (self.admit)(file).and_then(|()| self.save.folder.stage_entry(&file.saved_path, &file.entry));
+            let stage = || (self.admit)(file).and_then(|()| self.save.stage(file));
             let missing_bytes = file.entry.bytes - self.hasher.count();
             let (part, rest_of_chunk) = chunk.split_at(missing_bytes.min(chunk.len() as u64) as usize);
             // An error is kept until the file's last byte, so that the files after it can still be saved.
@@ -98,9 +98,9 @@ impl<'a> Unpacker<'a> {
             |file: &File| file.metadata().and_then(|found| found.modified()).is_ok_and(|time| time > self.save.started);
         let is_stale =
             !is_change && !is_recent(&staged.file) && staged.existing()?.is_some_and(|local| is_recent(&local));
-        let mut tally = self.save.tally();
-        let effect = tally.commit(staged, OnConflict::replace_if(may_replace && !is_stale))?;
-        tally.record(file, if replaces_link { Effect::Replaced } else { effect });
+        let on_conflict = OnConflict::replace_if(may_replace && !is_stale);
+        let effect = self.save.commit(staged, &file.saved_path, version_of(&file.entry), on_conflict)?;
+        self.save.tally().record(file, if replaces_link { Effect::Replaced } else { effect });
         Ok(())
     }
 }
