@@ -21,7 +21,7 @@ def save(hub: Transport, changes: dict[str, Entry], folder: Folder, sent: set[st
     # All places are resolved first, so that nothing is written through a link that the task has returned.
     placed = {path: _at(_resolve(path), entry) for path, entry in changes.items()}
     own = [path for path, entry in placed.items() if is_within_any(path, products) and entry["type"] != "link"]
-    _write(hub, [placed.pop(path) for path in own], set())
+    _write(hub, [placed.pop(path) for path in own], set())._replace(code=set(), replaced=set()).print()
     known = set()
     if any(entry["type"] == "link" for entry in placed.values()):
         known = {_resolve(path) for path in (*sent, *changes)}
@@ -48,6 +48,15 @@ def save(hub: Transport, changes: dict[str, Entry], folder: Folder, sent: set[st
         if not refused:
             _write(hub, list(placed.values()), known).print()
     return [f"{os.path.relpath(path)!r} ({reason})" for path, reason in sorted(refused.items())]
+
+
+def remove(deleted: dict[str, Entry], folder: Folder, products: set[str]) -> None:
+    """Move aside the files that a job has deleted, which are given by their absolute paths."""
+    allowed = (
+        path for path in deleted if is_within_any(path, products) or (folder.contains(path) and not is_private(path))
+    )
+    with _LOCK:
+        _changes.remove(_ROOT, [_at(_resolve(path), deleted[path]) for path in allowed], Path.cwd())
 
 
 def _resolve(path: str) -> str:
@@ -83,5 +92,5 @@ def _refusal(path: str, entry: Entry, folder: Folder) -> str | None:
 
 
 def _write(hub: Transport, entries: list[Entry], known: set[str]) -> _saving.Summary:
-    summary = _saving.write(hub, _ROOT, {entry["path"]: entry for entry in entries}, known)
+    summary = _saving.write(hub, _ROOT, {entry["path"]: entry for entry in entries}, known, Path.cwd())
     return _saving.Summary(*({os.path.relpath(_ROOT / path) for path in paths} for paths in summary))

@@ -245,23 +245,22 @@ class Task:
 
     def collect(self, row: dict[str, Any], hub: Transport, job_id: str, failure: str | None) -> None:
         """Save the files that have come back, and raise the job's `failure` or any that this causes."""
-        ignored = InputFilter()
-        changes = {}
-        for entry in _changes.read(hub, f"/v1/jobs/{job_id}", "strict").files:
-            if not self._is_discarded(path := self._layout.local(entry["path"]), ignored):
-                target = entry["target"] and self._layout.local(_saving.target_of(entry["path"], entry))
-                changes[path] = {**entry, "target": target}
+        returned = _changes.read(hub, f"/v1/jobs/{job_id}", "strict")
+        changes = self._by_local_path(returned.files)
         for message in sorted(self._protected)[:NAMED_MAX]:
             warn(message)
-        # An `update()` folder comes back whole.
-        for path in self._products & self._named:
-            if not failure:
-                shutil.rmtree(path, ignore_errors=True)
+        removed = self._by_local_path(returned.removed)
+        if failure:
+            # After a failure, Snakemake expects an `update()` folder to be as it was.
+            removed = {path: entry for path, entry in removed.items() if not is_within_any(path, self._products)}
+        _returns.remove(removed, self._folder, self._products)
         refused = _returns.save(hub, changes, self._folder, {*self._sent, *self._named}, self._products)
         shutil.rmtree(self._record)
         if deleted := list(filter(os.path.exists, map(self._layout.local, row.get("deleted", ())))):
             logger.info(f"Deleted by {self.name}, but kept here: {_first(list(map(os.path.relpath, deleted)))}")
         problems = [failure] if failure else []
+        if returned.has_unlisted_deletions:
+            problems.append(_changes.UNLISTED)
         if refused:
             fix = "list such a file under `output:`, or discard it with `shadow:` or in a .forgeignore"
             problems.append(f"undeclared changes were not applied: {_first(refused)}; {fix}")
@@ -272,6 +271,16 @@ class Task:
             )
         if problems:
             raise WorkflowError("\n".join(problems))
+
+    def _by_local_path(self, entries: Iterable[_saving.Entry]) -> dict[str, _saving.Entry]:
+        """Return the entries that are not discarded, with absolute paths for them and for the targets of links."""
+        ignored = InputFilter()
+        found: dict[str, _saving.Entry] = {}
+        for entry in entries:
+            if not self._is_discarded(path := self._layout.local(entry["path"]), ignored):
+                target = entry["target"] and self._layout.local(_saving.target_of(entry["path"], entry))
+                found[path] = {**entry, "target": target}
+        return found
 
     def _is_discarded(self, path: str, ignored: InputFilter) -> bool:
         """Return whether an undeclared change is private, ignored or gone with a local run's shadow directory."""

@@ -79,7 +79,7 @@ def write(files):
 
 
 def tree(folder):
-    paths = (path for path in Path(folder).rglob("*") if ".snakemake" not in path.parts)
+    paths = (path for path in Path(folder).rglob("*") if not {".snakemake", ".forge-backup"} & set(path.parts))
     return {
         str(path.relative_to(folder)): path.readlink() if path.is_symlink() else path.is_dir() or path.read_text()
         for path in paths
@@ -102,8 +102,9 @@ def test_directory_ends_up_as_after_a_local_run(lab):
     for folder, command in {"local": f"TMPDIR=$PWD {LOCAL} --force-use-threads", "remote": SNAKEMAKE}.items():
         write({f"{folder}/{name}": name for name in ("data", "data.index", "notes", "old", "replaced")})
         said = lab.sh(f"{command} --snakefile code/Snakefile --directory {folder} 2>&1")
-    assert tree("remote") == tree("local") | {"old": "old"}
-    assert "but kept here: old" in said
+    assert tree("remote") == tree("local")
+    assert ".forge-backup/old.~1~" in said
+    assert Path("remote/.forge-backup/old.~1~").read_text() == "old"
 
 
 def test_outputs_come_back_whole_and_through_the_users_links(lab, tmp_path_factory):
@@ -114,6 +115,7 @@ def test_outputs_come_back_whole_and_through_the_users_links(lab, tmp_path_facto
     Path("results").symlink_to(disk)
     lab.sh(f"{SNAKEMAKE} --forceall")
     assert lab.sh("ls db") == "kept\nnew\n"
+    assert Path(".forge-backup/db/old.~1~").exists()
     assert (disk / ".hidden").exists() and not (disk / "shell").is_symlink()
 
 

@@ -5,6 +5,7 @@ The hub decides whatever needs no local file. This adds the rest, as the CLI doe
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import os
 import sys
@@ -15,9 +16,11 @@ from typing import Any, NamedTuple
 from ..display._screen import plain
 from ..errors import ConflictError, ForgeError, warn
 from ..transport._transport import Transport
-from . import _saving
+from . import _backups, _saving
 from ._private import GENERATED, NAMED_MAX, is_generated, quote, well_known
 from ._saving import Entry, parents
+
+UNLISTED = "a task has deleted more files than its agent could report, so some of them are still here"
 
 
 class Changes(NamedTuple):
@@ -25,6 +28,9 @@ class Changes(NamedTuple):
 
     files: list[Entry]
     deleted: list[str]
+    #: The files and folders that were sent and that tasks have deleted.
+    removed: list[Entry]
+    has_unlisted_deletions: bool
     is_own: bool
     #: The paths that the job was sent, with their folders. Only links need them.
     sent: set[str]
@@ -33,10 +39,12 @@ class Changes(NamedTuple):
 def read(transport: Transport, job_path: str, *settings: str) -> Changes:
     """Return the changes of a job's tasks. The `settings` of the hub's rule are ``declared`` and ``strict``."""
     files = []
+    first: dict[str, Any] = {}
     page: dict[str, Any] = {"next_task": 0}
     while page["next_task"] is not None:
         query = {"first_task": str(page["next_task"])} | dict.fromkeys(settings, "true")
         page = transport.json("GET", f"{job_path}/changes", query=query)
+        first = first or page
         for task, outputs in itertools.groupby(page["files"], lambda entry: entry["task"]):
             files += _saving.located(job_path, task, list(outputs))
     if page["lost_tasks"]:
@@ -45,13 +53,17 @@ def read(transport: Transport, job_path: str, *settings: str) -> Changes:
     if page["own"] and any(entry["type"] == "link" for entry in files):
         for entry in transport.json("GET", f"{job_path}/inputs")["files"]:
             sent.update([entry["path"], *parents(entry["path"])])
-    return Changes(files, page["deleted"], page["own"], sent)
+    is_incomplete = first.get("has_unlisted_deletions", False)
+    return Changes(files, first["deleted"], first.get("removed", []), is_incomplete, page["own"], sent)
 
 
 def save(transport: Transport, folder: Path, changes: Changes) -> None:
     """Save each change where the hub says or, if that place is taken, in its task's folder."""
     is_empty = not (folder.is_dir() and any(folder.iterdir()))
     allows_hidden = is_empty or (changes.is_own and folder.resolve() != Path(os.path.expanduser("~")).resolve())
+    remove(folder, [entry for entry in changes.removed if not check(folder, entry, allows_hidden)], folder)
+    deleted = {*changes.deleted, *(entry["path"] for entry in changes.removed)}
+    kept = [path for path in deleted if (folder / path).is_symlink() or (folder / path).is_file()]
     folders = {parent for entry in changes.files for parent in parents(entry["saved_path"])}
     protected = set()
     placed: dict[str, Entry] = {}
@@ -75,13 +87,10 @@ def save(transport: Transport, folder: Path, changes: Changes) -> None:
     placed = {path: entry for path, entry in placed.items() if path not in exposing}
     _saving.write(transport, folder, placed, changes.sent).print()
 
-    if changes.deleted:
-        print(plain(f"Deleted by tasks, and kept here: {quote(changes.deleted)}"), file=sys.stderr)
+    if kept:
+        warn(f"deleted by the job, but kept here: {quote(kept)}")
     if differing := {entry["path"] for entry in placed.values() if entry["saved_path"] != entry["path"]}:
-        print(
-            plain(f"Tasks wrote different versions of {quote(differing)}, so each version is in its task's folder"),
-            file=sys.stderr,
-        )
+        print(plain(f"Several tasks changed {quote(differing)}; each version is in its task's folder"), file=sys.stderr)
     if protected:
         warn(f"not saving {', '.join(sorted(protected)[:NAMED_MAX])}; to save one, name it as an output")
     if exposing:
@@ -90,8 +99,30 @@ def save(transport: Transport, folder: Path, changes: Changes) -> None:
         detail = f"cannot save {quote(blocked)} in {folder}, where that path already exists with different contents"
         raise ConflictError(detail, "conflict", ["save the job to an empty folder"])
     if displaced:
-        problem = "keeping local files that were not sent or have changed since"
+        problem = "keeping local files that were not sent or have changed since, or are write-protected"
         warn(f"{problem}; the job's versions are saved as {quote(displaced)}")
+    if changes.has_unlisted_deletions:
+        raise ConflictError(
+            UNLISTED, "conflict", ["delete those files here too; if the agent has release 0.4, upgrade it"]
+        )
+
+
+def remove(folder: Path, deleted: list[Entry], root: Path) -> None:
+    """Move the unchanged files that tasks have deleted into the backups of `root`, and remove their empty folders."""
+    backups = []
+    # In reverse order, a folder follows its contents.
+    for entry in reversed(deleted):
+        target = folder / entry["path"]
+        has_link = any((folder / path).is_symlink() for path in parents(entry["path"]))
+        if has_link or target.is_symlink() != (entry["type"] == "link") or not _saving.has(target, entry):
+            continue
+        if entry["type"] == "folder":
+            with contextlib.suppress(OSError):
+                target.rmdir()
+        elif not _backups.is_write_protected(target):
+            backups.append(_backups.move_aside(root, target))
+    if backups:
+        print(plain(f"Deleted by the job, and moved to {quote(backups)}"), file=sys.stderr)
 
 
 def check(folder: Path, entry: Entry, allows_hidden: bool) -> tuple[str, str] | None:
@@ -124,6 +155,8 @@ def has_room(folder: Path, path: str, entry: Entry) -> bool:
     kind = "link" if target.is_symlink() else "folder" if target.is_dir() else "file"
     if "folder" in (kind, entry["type"]):
         return bool(kind == entry["type"])
+    if _backups.is_write_protected(target):
+        return _saving.has(target, entry)
     versions = [version for version in entry["replaces"] if version["path"] == path]
     if entry["declared"] and kind == "file" and not versions:
         return True

@@ -12,7 +12,7 @@ import re
 import sys
 import time
 import urllib.parse
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from email.message import Message
 from email.utils import collapse_rfc2231_value
 from pathlib import Path
@@ -21,11 +21,12 @@ from typing import Any, NamedTuple
 from ..display._screen import plain
 from ..errors import ConflictError, ForgeError, warn
 from ..transport._transport import Transport
-from . import _blobs
+from . import _backups, _blobs
 from ._private import NAMED_MAX, is_version_control, quote
 
 #: An entry of a task's `outputs`, with the `url` of its contents, and their `offset` in the `bundle` of all its files.
 Entry = Mapping[str, Any]
+MakeRoom = Callable[[Entry], None]
 
 #: Smaller files are downloaded together, about this much at a time.
 BUNDLE_BYTES = 1 << 20
@@ -36,6 +37,8 @@ class Summary(NamedTuple):
 
     code: set[str]
     replaced: set[str]
+    #: Where the replaced files are kept that the job was not sent.
+    backups: set[str]
 
     def print(self) -> None:
         """Name all of the code, so that a machine cannot hide one file among many."""
@@ -43,6 +46,8 @@ class Summary(NamedTuple):
             print(plain(f"Replaced {quote(self.replaced)}"), file=sys.stderr)
         if self.code:
             print(plain(f"New or changed code: {quote(self.code, len(self.code))}"), file=sys.stderr)
+        if self.backups:
+            warn(f"the job has replaced files that it was not sent; your versions are kept as {quote(self.backups)}")
 
 
 def outputs_of(transport: Transport, job_path: str, task: int) -> list[Entry]:
@@ -104,21 +109,29 @@ def parents(path: str) -> Iterator[str]:
         yield path
 
 
-def write(transport: Transport, folder: Path, entries: Mapping[str, Entry], sent: Iterable[str] = ()) -> Summary:
-    """Create or replace these paths. A link has to lead to one of them, or to one that was `sent`."""
-    summary = Summary(set(), set())
+def write(
+    transport: Transport, folder: Path, entries: Mapping[str, Entry], sent: Iterable[str] = (), root: Path | None = None
+) -> Summary:
+    """Create or replace these paths, with backups in `root` or `folder`. A link must lead to one, or to one `sent`."""
+    summary = Summary(set(), set(), set())
+
+    def make_room(entry: Entry) -> None:
+        summary.backups.update(_backups.make_room(root or folder, folder / entry["path"], entry))
+
     try:
-        _write_files(transport, folder, entries, summary)
-        _write_links(folder, entries, sent)
+        _write_files(transport, folder, entries, summary, make_room)
+        _write_links(folder, entries, sent, make_room)
     except BaseException:
         # A machine can make a save fail once its code has been written.
         written = {path for path in summary.code | summary.replaced if has(folder / path, entries[path])}
-        Summary(summary.code & written, summary.replaced & written).print()
+        Summary(summary.code & written, summary.replaced & written, summary.backups).print()
         raise
     return summary
 
 
-def _write_files(transport: Transport, folder: Path, entries: Mapping[str, Entry], summary: Summary) -> None:
+def _write_files(
+    transport: Transport, folder: Path, entries: Mapping[str, Entry], summary: Summary, make_room: MakeRoom
+) -> None:
     """Create the files and folders among some entries. Each entry is added to the `summary` before it is written."""
     groups: dict[object, list[Entry]] = {}
     for path, entry in entries.items():
@@ -132,15 +145,19 @@ def _write_files(transport: Transport, folder: Path, entries: Mapping[str, Entry
             target.mkdir(exist_ok=True)
         elif entry["type"] == "file" and is_present and not (target.is_symlink() and entry.get("replaces")):
             if not target.is_symlink():
+                make_room({**entry, "path": path})
                 _set_attributes(target, entry)
         elif entry["type"] == "file":
             is_small = entry.get("bytes", BUNDLE_BYTES) < BUNDLE_BYTES
             group = (entry["bundle"], entry["offset"] // BUNDLE_BYTES) if is_small else target
-            groups.setdefault(group, []).append({**entry, "path": path})
-    _blobs.in_parallel(lambda group: _download(transport, folder, group), list(groups.values()))
+            # A task's version of a private file is private too, wherever it is saved.
+            originals = filter(Path.is_file, (target, folder / entry["path"]))
+            is_private = entry.get("private") or any(not each.stat().st_mode & 0o077 for each in originals)
+            groups.setdefault(group, []).append({**entry, "path": path, "private": is_private})
+    _blobs.in_parallel(lambda group: _download(transport, folder, group, make_room), list(groups.values()))
 
 
-def _write_links(folder: Path, entries: Mapping[str, Entry], sent: Iterable[str]) -> None:
+def _write_links(folder: Path, entries: Mapping[str, Entry], sent: Iterable[str], make_room: MakeRoom) -> None:
     known = {each for path in (*entries, *sent) for each in (path, *parents(path))}
     for path, entry in entries.items():
         if entry["type"] != "link":
@@ -149,6 +166,7 @@ def _write_links(folder: Path, entries: Mapping[str, Entry], sent: Iterable[str]
             warn(f"the link `{path}` is not saved, because its target is not among the job's outputs")
             continue
         link = prepare(folder, path)
+        make_room({**entry, "path": path})
         link.unlink(missing_ok=True)
         link.symlink_to(entry["target"])
 
@@ -207,7 +225,7 @@ def prepare(folder: Path, name: str) -> Path:
     return folder / path
 
 
-def _download(transport: Transport, folder: Path, files: list[Entry]) -> None:
+def _download(transport: Transport, folder: Path, files: list[Entry], make_room: MakeRoom) -> None:
     """Save one file, or neighbours in a bundle."""
     contents: list[bytes | None] = [None]
     if len(files) > 1:
@@ -217,15 +235,32 @@ def _download(transport: Transport, folder: Path, files: list[Entry]) -> None:
         contents = [data[each["offset"] - start : each["offset"] - start + each["bytes"]] for each in files]
     for entry, known in zip(files, contents, strict=True):
         target = folder / entry["path"]
-        previous = target.stat() if target.is_file() else None
-        _blobs.save(transport, entry["url"], entry["digest"], target, known)
-        if previous and previous.st_mode != target.stat().st_mode:
-            # A private file stays private.
-            target.chmod(previous.st_mode & 0o666)
-        _set_attributes(target, entry)
+        staged = target.with_name(f".{os.urandom(8).hex()}.part")
+        try:
+            staged.touch(0o600 if entry["private"] else 0o666)
+            _blobs.save(transport, entry["url"], entry["digest"], staged, known)
+            if target.is_file():
+                _inherit_access(staged, target.stat())
+            _set_attributes(staged, entry)
+            make_room(entry)
+            staged.replace(target)
+        finally:
+            staged.unlink(missing_ok=True)
+
+
+def _inherit_access(file: Path, previous: os.stat_result) -> None:
+    """Give a file the readers of the one that it replaces. The permissions of a group never pass to another group."""
+    if file.stat().st_gid != previous.st_gid:
+        with contextlib.suppress(OSError):
+            os.chown(file, -1, previous.st_gid)
+    mode = previous.st_mode & (0o666 if file.stat().st_gid == previous.st_gid else 0o606)
+    if mode != file.stat().st_mode & 0o666:
+        file.chmod(mode)
 
 
 def _set_attributes(target: Path, entry: Entry) -> None:
+    if entry.get("private"):
+        target.chmod(target.stat().st_mode & 0o700)
     mode = target.stat().st_mode
     if entry.get("executable"):
         target.chmod(mode | (mode & 0o444) >> 2)
