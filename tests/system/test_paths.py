@@ -2,7 +2,9 @@
 
 A case starts with its shell script `setup`. In `sent.json`, a task lists what it has `seen`. In `saved.json`, each of
 the `tasks` is a script, the user runs `meanwhile` before saving, and `files` is the folder afterwards. `warned` and
-`refused` are parts of a warning and of an error; a case with neither has to be quiet.
+`refused` are parts of a warning and of an error; a case with neither has to be quiet. `private` lists the files that
+only their owner may read. `replaced.json` is like `saved.json`, but each of its `runs` is a job of its own, which
+declares an `output` and saves it by itself.
 """
 
 import json
@@ -10,8 +12,10 @@ import os
 import subprocess
 import warnings
 from pathlib import Path
+from typing import Any
 
 import pytest
+from cluster import Cluster
 
 import forge_hub
 from forge_hub.files import _folder
@@ -52,6 +56,10 @@ class Cli:
         self.forge("job", "wait", job)
         self.forge("job", "result", job, "--save=.")
 
+    def run(self, script: str, output: str, workdir: str | None) -> None:
+        flags = [f"--workdir={workdir}"] if workdir else []
+        self.forge("run", *flags, f"--output={output}", "--", "sh", "-c", script)
+
 
 class Python:
     def __init__(self, hub):
@@ -68,6 +76,9 @@ class Python:
     def save(self, job):
         job.save(".")
 
+    def run(self, script: str, output: str, workdir: str | None) -> None:
+        self.hub.options(workdir=workdir, outputs=output).submit(subprocess.check_call, ["sh", "-c", script]).result()
+
 
 @pytest.fixture(params=["cli", "python"])
 def way(request, lab, case, monkeypatch):
@@ -83,6 +94,8 @@ def describe_folder():
     found = {}
     for path in Path().rglob("*"):
         name = str(path).removeprefix("n-")
+        if name in (".forge-backup/CACHEDIR.TAG", ".forge-backup/.gitignore"):
+            continue
         if path.is_symlink():
             found[name] = f"-> {path.readlink()}"
         elif path.is_file():
@@ -90,6 +103,11 @@ def describe_folder():
         elif not any(path.iterdir()):
             found[name] = "/"
     return found
+
+
+def private_files() -> list[str]:
+    paths = (path for path in Path().rglob("*") if path.is_file() and not path.stat().st_mode & 0o077)
+    return sorted(str(path).removeprefix("n-") for path in paths)
 
 
 def expect(case, action):
@@ -126,6 +144,30 @@ def test_clients_save_the_same_files(way, case, lab):
 
     expect(case, run)
     assert describe_folder() == case["files"]
+    assert private_files() == case.get("private", [])
+
+
+@cases("replaced.json")
+def test_clients_keep_the_same_files(way: Cli | Python, case: dict[str, Any], lab: Cluster) -> None:
+    def run() -> None:
+        for script in case["runs"]:
+            way.run(script, case["output"], case.get("workdir"))
+            lab.sh(case.get("after_each", ""))
+
+    expect(case, run)
+    assert describe_folder() == case["files"]
+    assert private_files() == case.get("private", [])
+
+
+def test_clients_know_each_others_outputs_and_send_no_backup(lab: Cluster) -> None:
+    Path("out").write_text("mine")
+    with forge_hub.Client() as hub:
+        with pytest.warns(forge_hub.ForgeWarning, match=r"\.forge-backup/out\.~1~"):
+            Python(hub).run("echo 1 > out", "out", None)
+        Cli(lab).run("echo 2 > out", "out", None)
+        Python(hub).run("echo 3 > out", "out", None)
+        assert [way.list_files(".", []).split() for way in (Cli(lab), Python(hub))] == [["out"], ["out"]]
+    assert describe_folder() == {"out": "3", ".forge-backup/out.~1~": "mine"}
 
 
 def test_retry_of_a_command_replaces_partial_files_unless_they_were_edited(lab, monkeypatch):
@@ -155,6 +197,7 @@ def test_declared_output_replaces_its_earlier_version_but_no_other_unsent_file(l
         else:
             hub.options(workdir=".", outputs=["out", "*.csv"]).run(command).result()
     assert [Path(name).read_text() for name in ("out/a", "notes", ".notes.csv")] == ["new\n", "old\n", "old\n"]
+    assert Path(".forge-backup/out/a.~1~").read_text() == "old\n"
 
 
 def test_folder_that_is_deleted_while_its_parent_is_read_is_left_out(tmp_path):

@@ -91,7 +91,7 @@ def describe(path: Path) -> str:
 
 
 def snapshot(folder: Path) -> dict[str, str]:
-    paths = (path for path in folder.rglob("*") if "__pycache__" not in path.parts)
+    paths = (path for path in folder.rglob("*") if not {"__pycache__", ".forge-backup"} & set(path.parts))
     return {str(path.relative_to(folder)): describe(path) for path in paths}
 
 
@@ -100,7 +100,6 @@ def test_a_program_leaves_the_same_files_as_a_local_run(team: Cluster, tmp_path:
     local, remote = (copy_project(tmp_path / side, case) for side in ("local", "remote"))
     name = Path(case).name
     command = ["python3", name] if name.endswith(".py") else [f"./{name}"]
-    before = snapshot(local)
     done = team.run(command, cwd=local, timeout=WAIT_SECONDS_MAX)
     assert done.returncode == 0, done.stderr
 
@@ -112,10 +111,24 @@ def test_a_program_leaves_the_same_files_as_a_local_run(team: Cluster, tmp_path:
         return
     assert done.returncode == 0, done.stderr
     assert "warning:" not in done.stdout + done.stderr
-    expected = snapshot(local)
-    deleted = {path: entry for path, entry in before.items() if path not in expected}
-    # What the program deleted may remain as it was.
-    assert deleted | snapshot(remote) == deleted | expected
+    assert snapshot(remote) == snapshot(local)
+
+
+@pytest.mark.parametrize("place", ["script", "command"])
+def test_job_that_names_its_folder_runs_only_where_that_path_exists(team: Cluster, tmp_path: Path, place: str) -> None:
+    (tmp_path / "data").mkdir()
+    (tmp_path / "data/a.csv").touch()
+    script = f"find {tmp_path}/data -name '*.csv' 2> /dev/null | wc -l"
+    command = ["sh", "-c", script]
+    if place == "script":
+        (tmp_path / "count.sh").write_text(script)
+        command = ["sh", "count.sh"]
+    done = team.run([FORGE, "run", "--workdir", ".", "--", *command], cwd=tmp_path, timeout=WAIT_SECONDS_MAX)
+    if has_namespaces(team):
+        assert (done.returncode, done.stdout) == (0, "1\n"), done.stderr
+    else:
+        assert done.returncode != 0
+        assert "use a relative path" in done.stderr
 
 
 @pytest.mark.parametrize("case", cases("scripts"))
