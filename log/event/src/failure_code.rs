@@ -184,7 +184,7 @@ failure_codes! {
         DuplicateParameter = "duplicate_parameter": "Two parameters have the same name",
         EmptyTable = "empty_table": "The parameter table has no rows",
         EnvironmentFailed = "environment_failed": "The job's software could not be installed",
-        FolderNotShared = "folder_not_shared": "The agent does not share the folder of a job that runs in place",
+        FolderNotShared = "folder_not_shared": "The agent does not have the job's folder at its absolute path",
         GlobsTooLong = "globs_too_long": "The output patterns exceed their size limit",
         InputMismatch = "input_mismatch": "An input does not match its digest",
         InputMissing = "input_missing": "A task's input does not exist",

@@ -381,7 +381,11 @@ pub fn of_code(code: FailureCode) -> Vec<Suggestion> {
             row!("retry without the checkpoints", "forge job retry JOB --failed --from-start", "from_start=True")
         }
         FailureCode::FolderNotShared => {
-            row!("without a shared disk, run in a copy of the folder", "--workdir .", "hub.options(workdir='.')")
+            row!(
+                "without a shared disk, run in a copy of the folder, and use relative paths",
+                "--workdir .",
+                "hub.options(workdir='.')"
+            )
         }
         FailureCode::BlobLost => row!("upload the file again or, if it is an output, submit its job again"),
         FailureCode::Lost => row!("check why the job's agents crashed or disconnected, then retry"),

@@ -251,7 +251,8 @@ def save(transport: Transport, path: str, digest: str, target: Path, contents: b
     """
     partial = target.with_name(f".{os.urandom(8).hex()}.part")
     kept = target.with_name(f".{digest[-16:]}.part")
-    partial.touch(exist_ok=False)
+    # The download is never open to more users than the file that it replaces.
+    partial.touch(target.stat().st_mode & 0o666 | 0o600 if target.is_file() else 0o666, exist_ok=False)
     try:
         # Resume only from this user's own file, because another user can predict its name.
         with suppress(FileNotFoundError):

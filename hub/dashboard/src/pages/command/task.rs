@@ -184,8 +184,8 @@ fn problems(job: &Job, task: &Task) -> Html {
             section #deleted {
                 h2 { "Deleted files" }
                 p { @for path in &task.deleted { code { (clean(path)) } br; } }
-                p class="muted" { "The task deleted " (counted(task.deleted_count, "file")) ", but only in its own \
-                    copy of the job’s folder." }
+                p class="muted" { "The task deleted " (counted(task.deleted_count, "file")) " from its copy of the \
+                    job’s folder. Saving the job moves your copies to " code { ".forge-backup" } "." }
             }
         }
         @if let Some(files) = &task.discarded {

@@ -105,6 +105,7 @@ fn rule_for_changes(rows: Rows<'_>, is_failed_only: bool) -> Result<SavingRule, 
         rows.blobs.reserve(bytes as u64, workdir::FILES).map_err(blob_problem)?;
     }
     if path_count > 0 {
+        rule.dispute_additions(&rows.inputs()?, rows.blobs).map_err(blob_problem)?;
         for file in workdir::sent_files(rows)? {
             rule.add_replaceable(file.into());
         }

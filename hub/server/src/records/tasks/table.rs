@@ -477,6 +477,10 @@ impl<'a> Rows<'a> {
         task.fields = self.fields(entry);
         if (1..=outputs_max).contains(&(task.output_count as usize)) {
             task.set_outputs(tasks, &values, self.outputs(entry)?);
+            let private = entry.result().unwrap_or_default().private;
+            for output in &mut task.outputs {
+                output.private = private.contains(&output.entry.path);
+            }
         }
         if let Some(row) = &entry.row {
             task.assurance = assurance::of(self.table, row);

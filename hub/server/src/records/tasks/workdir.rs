@@ -5,7 +5,7 @@ use crate::records::JobSnapshot;
 use crate::records::blobs::blob_problem;
 use crate::requester::Requester;
 use forge_api::change::RETRY_OF;
-use forge_api::saving::{SavingRule, WorkdirChanges};
+use forge_api::saving::{Deletions, SavingRule, WorkdirChanges};
 use forge_api::{Code, Problem};
 use forge_event::JobId;
 use forge_projections::adapter::MemoryCause;
@@ -115,43 +115,65 @@ fn page(rows: Rows<'_>, query: Query, own: bool, earlier_files: &[TreeEntry]) ->
     let mut page = WorkdirChanges { own, ..WorkdirChanges::default() };
     let mut rule = SavingRule::default();
     rule.is_strict = query.is_strict;
+    let mut deletions = None;
     let mut listed = Vec::new();
     let mut listed_count = 0;
     for entry in finished(rows, query.is_failed_only)? {
         let entry = entry?;
-        let deleted = entry.result().unwrap_or_default().deleted;
+        let result = entry.result().unwrap_or_default();
+        let deleted = &result.deleted;
         page.deleted_count = page.deleted_count.max(deleted.names.len() as u64 + u64::from(deleted.unnamed_count));
-        for name in deleted.names {
-            if page.deleted.len() < DELETED_MAX && !page.deleted.contains(&name) {
-                page.deleted.push(name);
+        for name in &deleted.names {
+            if page.deleted.len() < DELETED_MAX && !page.deleted.contains(name) {
+                page.deleted.push(name.clone());
             }
         }
         let Some(files) = unless_lost(rows, &entry)? else {
             page.lost_tasks.push(entry.task);
             continue;
         };
+        if own && query.first_task == 0 && !(deleted.is_empty() && result.removed.is_empty()) {
+            if deletions.is_none() {
+                let inputs = rows.inputs()?;
+                rows.blobs.reserve((FILE_BYTES * inputs.len()) as u64, FILES).map_err(blob_problem)?;
+                deletions = Some(Deletions::among(&inputs));
+            }
+            if let Some(deletions) = &mut deletions {
+                deletions.add(entry.task, &result, &files);
+            }
+        }
         let Some(path_count) = files.iter().map(|file| rule.observe(file)).max() else { continue };
         if listed_count >= PAGE_FILES {
             page.next_task.get_or_insert(entry.task);
         } else if entry.task >= query.first_task {
             listed_count += files.len();
-            listed.push((entry.task, files));
+            listed.push((entry.task, files, result.private));
         }
         let bytes = PATH_BYTES * path_count + FILE_BYTES * listed_count;
         rows.blobs.reserve(bytes.next_power_of_two() as u64, FILES).map_err(blob_problem)?;
     }
 
+    if let Some(deletions) = deletions {
+        deletions.list(&rule, &mut page);
+    }
+    if !listed.is_empty() {
+        rule.dispute_additions(&rows.inputs()?, rows.blobs).map_err(blob_problem)?;
+    }
     if own && !listed.is_empty() {
         for file in sent_files(rows)?.into_iter().chain(earlier_files.iter().cloned()) {
             rule.add_replaceable(file.into());
         }
     }
-    for (task, files) in listed {
+    for (task, files, private) in listed {
         let plan = rows.plan_of(task)?;
         let values = rows.values(task)?;
         let folder = plan.folder(task, &values);
         let declared = if own && query.honours_outputs { plan.output_patterns(task, &values) } else { Vec::new() };
-        page.files.extend(files.into_iter().map(|file| rule.decide(task, &folder, file.into(), &declared)));
+        for file in files {
+            let mut change = rule.decide(task, &folder, file.into(), &declared);
+            change.output.private = private.contains(&change.output.entry.path);
+            page.files.push(change);
+        }
     }
     Ok(page)
 }
