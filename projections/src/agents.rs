@@ -37,8 +37,8 @@ use core::ops::Index;
 use forge_event::limits::{CPUS_MAX, NAME_BYTES_MAX, WORDS_MAX};
 use forge_event::{
     AgentDrained, AgentEnrolled, AgentId, AgentJoined, Capabilities, CommandConsent, EnrolmentCreated, Epoch, Event,
-    EventIndex, Features, MachineEnded, MachineRequested, NodeId, ProcessId, ProviderCreated, ProviderId, Requirements,
-    Timestamp, limits,
+    EventIndex, Features, KeyId, MachineEnded, MachineRequested, NodeId, ProcessId, ProviderCreated, ProviderId,
+    Requirements, Timestamp, limits,
 };
 use serde::{Deserialize, Serialize};
 
@@ -89,6 +89,17 @@ pub struct Lost {
     pub is_unannounced: bool,
 }
 
+/// What the hub has learned about the API key that started an agent which runs its owner's jobs in place.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
+pub enum Starter {
+    /// The next key that claims the agent counts as having started it.
+    #[default]
+    Unclaimed,
+    /// The agent comes from an imported state that does not tell which key started it.
+    Unknown,
+    Key(KeyId),
+}
+
 /// An enrolled agent.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Agent {
@@ -119,6 +130,9 @@ pub struct Agent {
     /// again.
     #[serde(default)]
     pub is_retired: bool,
+    /// Counts only if the agent's capabilities name no key.
+    #[serde(default)]
+    pub starter: Starter,
 }
 
 impl Agent {
@@ -505,6 +519,10 @@ impl Agents {
         if let Some(session) = self.agent_mut(id).session.take() {
             self.sessions.remove(&(session.node, id));
         }
+    }
+
+    pub(crate) fn set_starter(&mut self, id: AgentId, starter: Starter) {
+        self.agent_mut(id).starter = starter;
     }
 
     fn agent_mut(&mut self, id: AgentId) -> &mut Agent {

@@ -108,6 +108,40 @@ def test_administrator_cannot_become_the_owner_of_an_agent(team):
     team.forge("invite ben --again")
 
 
+def test_agent_serves_only_its_own_key_and_those_that_it_creates_or_approves(team):
+    """Carl accepts Ben's invitation himself, passes on a second one, and keeps his key after he has been removed."""
+    carl = colleague(team, "carl", "--admin")
+
+    def join(folder, name, inviter):
+        variables = {"FORGE_CONFIG_DIR": str(team.folder / folder)}
+        team.run(["sh", "-c", team.forge(f"invite {name}", variables=inviter)], variables, check=True)
+        return variables
+
+    kept = join("kept", "ben", carl)
+    [kept_key] = team.json("user list self", variables=kept)["keys"]
+    ben = join("ben", "self", kept)
+    team.forge("user remove carl --yes")
+    early = team.json("run --in-place --detach --allow-wait -- touch early", variables=kept)["id"]
+    team.add_agent("bens", "--in-place", variables=ben)
+
+    approval = f"forge key approve {kept_key}"
+    assert approval in team.run([FORGE, "run", "--in-place", "--", "touch", "late"], kept).stderr
+    assert "cannot approve itself" in team.run([FORGE, "key", "approve", kept_key], kept).stderr
+    derived = join("derived", "self", kept)
+    assert "forge key approve" in team.run([FORGE, "run", "--in-place", "--", "touch", "late"], derived).stderr
+    team.forge("run --in-place -- touch own", variables=ben)
+    laptop = join("laptop", "self", ben)
+    team.stop("bens")
+    team.resume("bens")
+    team.forge("run --in-place --allow-wait -- touch laptop", variables=laptop)
+    assert approval in team.forge(f"explain {early}", variables=ben)
+    assert sorted(path.name for path in Path().glob("[!.]*")) == ["laptop", "own"]
+
+    team.forge(f"key approve {kept_key}", variables=ben)
+    team.forge(f"job wait {early}")
+    assert Path("early").exists()
+
+
 def test_environment_goes_only_to_own_agents_and_named_providers(team):
     me = team.json("user list self")["id"]
     ben = colleague(team)

@@ -1,7 +1,7 @@
 //! Agent events: providers, enrolment and sessions.
 
 use crate::digest::Digest;
-use crate::id::{AgentId, Epoch, EventIndex, LeaseId, NodeId, ProjectId, ProviderId, UserId};
+use crate::id::{AgentId, Epoch, EventIndex, KeyId, LeaseId, NodeId, ProjectId, ProviderId, UserId};
 use crate::time::Timestamp;
 use crate::{Features, Gpus, Resources, gpu, named};
 use alloc::string::String;
@@ -110,8 +110,8 @@ pub struct Capabilities {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema, Debug, Default)]
 pub struct CommandConsent {
     /// The IDs or names of the projects that may run programs. An entry that has the form of an ID is never a name. The
-    /// list may also name the machine's owner, with an [`owner_entry`](CommandConsent::owner_entry). Sorted and
-    /// deduplicated.
+    /// list may also name the machine's owner, with an [`owner_entry`](CommandConsent::owner_entry), and the API key
+    /// that started the agent, with a [`key_entry`](CommandConsent::key_entry). Sorted and deduplicated.
     pub projects: Vec<String>,
     /// Whether a job that asks for the network may use it.
     pub network: bool,
@@ -128,6 +128,7 @@ pub struct CommandConsent {
 
 impl CommandConsent {
     const OWNER_PREFIX: &str = "user:";
+    const KEY_PREFIX: &str = "key:";
 
     /// Returns the entry of `projects` that names `user` as the machine's owner. That user may run jobs *in place*:
     /// without a sandbox, in their own folder, and with access to the whole machine.
@@ -144,6 +145,20 @@ impl CommandConsent {
     /// Returns the user whom the machine names as its owner. Anyone can name any user, so this proves nothing.
     pub fn named_owner(&self) -> Option<UserId> {
         self.projects.iter().find_map(|entry| CommandConsent::owner_in(entry))
+    }
+
+    /// Returns the entry of `projects` that names the API key with which the machine's owner started the agent.
+    pub fn key_entry(key: KeyId) -> String {
+        alloc::format!("{}{key}", CommandConsent::KEY_PREFIX)
+    }
+
+    fn key_in(entry: &str) -> Option<KeyId> {
+        entry.strip_prefix(CommandConsent::KEY_PREFIX)?.parse().ok()
+    }
+
+    /// Returns the API key that the machine names with a [`key_entry`](CommandConsent::key_entry).
+    pub fn named_key(&self) -> Option<KeyId> {
+        self.projects.iter().find_map(|entry| CommandConsent::key_in(entry))
     }
 
     /// Returns whether the project with this ID and name is listed.
@@ -177,9 +192,12 @@ impl CommandConsent {
 
     /// Returns whether an entry of `projects` means the project with this ID and name.
     pub fn is_entry_for(entry: &str, project: ProjectId, name: &str) -> bool {
-        entry
-            .parse::<ProjectId>()
-            .map_or(entry == name && CommandConsent::owner_in(entry).is_none(), |id| id == project)
+        match entry.parse::<ProjectId>() {
+            Ok(id) => id == project,
+            Err(_) => {
+                entry == name && CommandConsent::owner_in(entry).is_none() && CommandConsent::key_in(entry).is_none()
+            }
+        }
     }
 }
 

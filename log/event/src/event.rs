@@ -489,4 +489,6 @@ events! { |e, index|
     PreemptionOrdered Decision "preemption.ordered" { job(e.job) hidden(false) }
     /// The agent's provider, or an operator, runs `forge agent retire`.
     AgentRetired Fact(ManageAgents) "agent.retired" { subject(e.agent) provider(OfAgent(e.agent)) json(fields) }
+    /// A user runs `forge key approve`.
+    KeyApproved Fact(SubmitJobs) "key.approved" { subject(e.key) project(OfKey(e.key)) json(fields) }
 }

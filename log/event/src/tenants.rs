@@ -182,6 +182,13 @@ pub struct KeyRevoked {
     pub key: KeyId,
 }
 
+/// A user vouched for another of their API keys. The agents that run jobs in place for the key that made the request
+/// then do so for this key too.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
+pub struct KeyApproved {
+    pub key: KeyId,
+}
+
 /// The cluster stores a blob. The same blob may be recorded again, for example to name it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug, Default)]
 pub struct BlobRecorded {

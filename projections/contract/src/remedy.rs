@@ -3,7 +3,7 @@
 
 use alloc::boxed::Box;
 use alloc::string::String;
-use forge_event::{AgentId, Credits, JobId, Requirements};
+use forge_event::{AgentId, Credits, JobId, KeyId, Requirements};
 use serde::{Deserialize, Serialize};
 
 /// A step that a client, an operator or the owner of an agent can take.
@@ -74,4 +74,11 @@ pub enum Remedy {
     /// Trust the named provider with the user's environment variables, so that its agents may run the user's jobs in
     /// place.
     TrustProvider(String),
+    /// Approve `key` with `starter`, which has started the user's own agents, so that they run its jobs in place.
+    ApproveKey {
+        key: KeyId,
+        starter: KeyId,
+    },
+    /// Restart the user's own agents or pool, so that they run jobs in place for the key that the user has now.
+    RestartOwnAgent,
 }

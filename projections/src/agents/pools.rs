@@ -22,8 +22,8 @@ use alloc::vec::Vec;
 use core::ops::Index;
 use forge_contract::states::PoolState;
 use forge_event::{
-    AgentId, AgentJoined, Capabilities, CommandConsent, DurationMs, Elapsed, EventIndex, MachineEnd, MachineEnded,
-    PoolPolled, PoolSpec, ProviderId, UserId,
+    AgentId, AgentJoined, Capabilities, CommandConsent, DurationMs, Elapsed, EventIndex, KeyId, MachineEnd,
+    MachineEnded, PoolPolled, PoolSpec, ProviderId, UserId,
 };
 use serde::{Deserialize, Serialize};
 
@@ -76,6 +76,9 @@ pub struct Pool {
     pub(crate) declared: EventIndex,
     /// The last recorded poll.
     pub polled: EventIndex,
+    /// The API key of that poll.
+    #[serde(default)]
+    pub(crate) polled_with: Option<KeyId>,
     polled_at: Elapsed,
     is_offline: bool,
     /// The number of machines whose agents have not enrolled.
@@ -208,7 +211,10 @@ pub struct Machine {
     /// The user who was given the machine's enrolment token, if the pool is one that a user runs for their own jobs in
     /// a shared folder. The machine's agent belongs to that user.
     #[serde(default)]
-    user: Option<UserId>,
+    pub(crate) user: Option<UserId>,
+    /// The API key that was given the machine's enrolment token.
+    #[serde(default)]
+    pub(crate) key: Option<KeyId>,
 }
 
 /// All pools. A machine has the same ID as its enrolment token.
@@ -262,8 +268,9 @@ impl Pools {
         self.machines.get(&(pool, id)).copied()
     }
 
-    pub(crate) fn user_of_machine(&self, id: EventIndex) -> Option<UserId> {
-        self.machine(*self.owners.get(&id)?, id)?.user
+    /// Returns the machine that was given an enrolment token, unless the machine has ended.
+    pub(crate) fn machine_of_token(&self, token: EventIndex) -> Option<Machine> {
+        self.machine(*self.owners.get(&token)?, token)
     }
 
     /// Returns the next pool to go offline or to be forgotten, and when.
@@ -298,7 +305,7 @@ impl Pools {
 
     /// Creates or updates a pool from its poll, the periodic report of the process that runs the pool. The poll is kept
     /// until the end of the current event batch, whose decisions respond to it by starting or ending machines.
-    pub(crate) fn record_poll(&mut self, e: &PoolPolled, now: Now) {
+    pub(crate) fn record_poll(&mut self, e: &PoolPolled, key: Option<KeyId>, now: Now) {
         // A pool that polls for the first time gets the index of this event as its ID.
         let id = *self.by_name.get_or_insert_with((e.provider, e.name.clone()), || now.index);
         // A new pool starts as an empty record, which the update fills in.
@@ -316,6 +323,7 @@ impl Pools {
                 };
             }
             pool.polled = now.index;
+            pool.polled_with = key;
             pool.polled_at = now.elapsed;
             pool.is_offline = false;
             pool.note = e.note.clone();
@@ -355,7 +363,8 @@ impl Pools {
 
     pub(super) fn add_machine(&mut self, pool: EventIndex, now: Now) {
         let user = self[pool].spec.commands.named_owner();
-        self.machines.insert((pool, now.index), Machine { requested_at: now.elapsed, agent: None, user });
+        let key = self[pool].polled_with;
+        self.machines.insert((pool, now.index), Machine { requested_at: now.elapsed, agent: None, user, key });
         self.owners.insert(now.index, pool);
         self.update(pool, |pool| pool.pending_count += 1);
     }

@@ -10,7 +10,7 @@ use super::supply::Supply;
 use super::{Explainer, NAMED_DEPENDENCIES_MAX, Reason, Remedy, Supplies, Why, describe, time_left, unit_of};
 use crate::demand::{Demand, Sharing};
 use crate::jobs::{Independence, Job, JobState};
-use crate::rules::{Objection, objections};
+use crate::rules::{Objection, explain_unserved, objections};
 use crate::scheduler::{FreeCapacity, JobWork, Passed, Shortage, Stop};
 use alloc::collections::BTreeSet;
 use alloc::format;
@@ -237,6 +237,12 @@ impl Explainer<'_> {
                 return why.suggesting([Remedy::InviteAgent, Remedy::ReleaseAgent]);
             }
             Objection::LeavesTooSoon => "The agents with free capacity will shut down too soon for this task".into(),
+            Objection::UnservedKey { key, starter } => {
+                let (reason, remedy) = explain_unserved(self.0, key, starter);
+                let headline =
+                    format!("No agent with free capacity runs jobs in place for this job's API key: {reason}");
+                return Why::new(Reason::AvoidingAgents, None, headline).suggesting(remedy);
+            }
             Objection::AvoidedUntil(at) => {
                 format!("Waiting up to {} for an agent that has not already failed this {unit}", time_left(self.at, at))
             }

@@ -70,6 +70,7 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
             require_self(world, by, Some(e.user))?;
             world.agents.require_provider(e.provider)
         }
+        Event::KeyApproved(e) => super::base::served_keys::admit_approval(world, by, e, at),
         Event::AgentClaimed(e) => super::consent::admit_owner(world, by, e),
         Event::AgentCleared(e) => super::consent::admit_clearing(world, by, e),
         Event::BlobsClaimed(e) => blobs::admit_pin(world, by, e),

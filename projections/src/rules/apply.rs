@@ -2,7 +2,7 @@
 
 use super::base::jobs::enforce_shard_quota;
 use super::base::trust::set_level;
-use super::base::{agents, recall};
+use super::base::{agents, recall, served_keys};
 use super::lifecycle::{blobs, credits, jobs, outages, results, scheduling, trust};
 use super::{builtin, execution, pools, task_leases, tasks};
 use crate::adapter::Adapters;
@@ -69,6 +69,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         | Event::InvitationAccepted(_)
         | Event::UserChanged(_)
         | Event::UserRemoved(_) => super::users::apply(world, by, event),
+        Event::KeyApproved(e) => served_keys::key_approved(world, by, e),
         Event::BlobRecorded(e) => blobs::recorded(world, by, e),
         Event::ProjectRetentionSet(_) => world.tenants.apply(event, now.index),
         Event::BlobsClaimed(e) => world.tenants.blobs_mut().pin(e.project, &e.digests, now.at),
@@ -118,6 +119,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
             tasks::consequences::inherit_restrictions(world, e);
             if !is_same_process {
                 task_leases::end_after_restart(world, e);
+                served_keys::agent_restarted(world, e.agent);
             }
             tasks::resumption::agent_joined(world, e);
             // The new session may allow less than the previous one did, so the agent loses the tasks that it may no
@@ -126,6 +128,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
             world.cluster.mark_reachable(e.node);
         }
         Event::AgentClaimed(e) => {
+            served_keys::agent_claimed(world, by, e.agent);
             world.scheduler.fleet_mut().set_owner(e.agent, e.user, &world.agents[e.agent].capabilities)
         }
         Event::AgentDrained(e) => {
@@ -146,7 +149,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         Event::AgentLost(e) => agents::lost(world, e),
         Event::AgentsObserved(e) => e.agents.iter().for_each(|seen| world.scheduler.fleet_mut().observe(seen)),
 
-        Event::PoolPolled(e) => world.agents.pools_mut().record_poll(e, now),
+        Event::PoolPolled(e) => pools::polled(world, by, e),
         Event::PoolDeferred(PoolDeferred { pool, .. })
         | Event::PoolLost(PoolLost { pool })
         | Event::PoolForgotten(PoolForgotten { pool })

@@ -56,6 +56,7 @@ pub use base::candidates::Objection;
 pub(crate) use base::candidates::candidates;
 pub use base::decider::Agenda;
 pub(crate) use base::inquiry::{Findings, Placement, Preference, Turn};
+pub(crate) use base::served_keys::explain_unserved;
 pub(crate) use base::unmet_requirement::UnmetRequirement;
 pub(crate) use builtin::pricing::{stage_cost, stage_price};
 pub use deletion::undeletable;

@@ -63,6 +63,7 @@ impl World {
 /// auditor runs this separately, so it must depend on nothing but the state.
 fn migrate(world: &mut World, format: u8) {
     world.cluster.versions_mut().advance(format, EventIndex(world.head.events), world.at);
+    super::base::served_keys::infer_starters(world);
 }
 
 /// Checks that an upgrade may start: none is under way, every unfinished job can continue, and the format is the next

@@ -116,9 +116,15 @@ pub struct Users {
     key_counts: CowMap<ProjectId, u32>,
     /// The keys for which [`Key::is_permanent_admin`] holds.
     permanent_admins: CowSet<KeyId>,
+    /// The keys that have started an agent or a pool that runs jobs in place, or have approved another key.
+    #[serde(default)]
+    starters: CowSet<KeyId>,
+    /// For each of those keys, the other keys that its agents serve, each with the key that created or approved it.
+    #[serde(default)]
+    vouchers: CowMap<(KeyId, KeyId), KeyId>,
 }
 
-impl_root!(Users { users, names, orphans, keys, user_keys, key_counts, permanent_admins });
+impl_root!(Users { users, names, orphans, keys, user_keys, key_counts, permanent_admins, starters, vouchers });
 
 fn name_key(project: Option<ProjectId>, name: &str) -> (ProjectId, Digest) {
     (project.unwrap_or_default(), Digest::of(name.as_bytes()))
@@ -171,6 +177,31 @@ impl Users {
     /// Returns the role of a key's user, or `None` for a provider key.
     pub fn role_of(&self, key: &Key) -> Option<UserRole> {
         Some(self.get(key.user?)?.role)
+    }
+
+    /// Returns whether an agent that the key `starter` has started may run the jobs of `key` in place. That takes a
+    /// chain of unrevoked keys from `starter` to `key`, each of which has created or approved the next.
+    pub(crate) fn is_served(&self, starter: KeyId, key: KeyId) -> bool {
+        let chain = core::iter::successors(Some(key), |id| self.vouchers.get(&(starter, *id)).copied());
+        chain.take_while(|id| self.key(*id).is_some_and(|link| link.revoked.is_none())).any(|id| id == starter)
+    }
+
+    /// Records that a key has started an agent or a pool in place, which serves the keys that it creates from now on.
+    pub(crate) fn add_starter(&mut self, key: KeyId) {
+        self.starters.insert(key);
+    }
+
+    /// Makes the agents that serve `voucher` serve `key` too, if the two keys belong to the same user.
+    pub(crate) fn vouch(&mut self, voucher: KeyId, key: KeyId) {
+        let Some(user) = self.key(key).and_then(|key| key.user) else { return };
+        // A key that is served already keeps its voucher, so that no chain becomes a cycle.
+        let gains_key = |starter: &KeyId| {
+            self.starters.contains(starter) && self.is_served(*starter, voucher) && !self.is_served(*starter, key)
+        };
+        let starters = Vec::from_iter(self.user_keys.of(user).copied().filter(gains_key));
+        for starter in starters {
+            self.vouchers.insert((starter, key), voucher);
+        }
     }
 
     /// Returns the oldest unfinished job whose owner has been removed.
@@ -395,6 +426,9 @@ impl Users {
         if let Some(user) = user {
             self.user_keys.insert((user, id));
             *self.key_counts.get_or_default(project.unwrap_or_default()) += 1;
+        }
+        if let Some(creator) = by {
+            self.vouch(creator, id);
         }
     }
 

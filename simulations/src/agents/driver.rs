@@ -14,7 +14,7 @@ use crate::trace::Trace;
 use forge_agent::session::{self, AgentState, End, Order};
 use forge_event::{AgentId, Capabilities, CommandConsent, Features, signing};
 use forge_network::{Connection, Identity, StreamReceiver, StreamSender};
-use forge_projections::genesis::PROJECT;
+use forge_projections::genesis::{ADMIN, ADMIN_KEY, PROJECT};
 use forge_protocol::{AgentSession, AgentToHub, Greeting};
 use futures::FutureExt;
 use std::time::Duration;
@@ -189,7 +189,11 @@ fn capabilities(cpus: u32) -> Capabilities {
         region: "sim".into(),
         software: vec!["python-3.12".into()],
         commands: CommandConsent {
-            projects: vec![PROJECT.to_string()],
+            projects: vec![
+                CommandConsent::key_entry(ADMIN_KEY),
+                PROJECT.to_string(),
+                CommandConsent::owner_entry(ADMIN),
+            ],
             secrets: if cpus == crate::plan::AGENT_CPUS_MAX { for_project("TOKEN") } else { Vec::new() },
             volumes: if cpus > 1 { [for_project("/users"), for_project("grids")].concat() } else { Vec::new() },
             ..CommandConsent::default()

@@ -28,6 +28,7 @@ mod groups_have_one_owner;
 mod hub_trouble_costs_nothing;
 mod idempotent_submissions;
 mod imports_agree;
+mod in_place_needs_an_approved_key;
 mod in_place_starts_once;
 mod job_limits_are_exact;
 mod jobs_keep_their_prices;
@@ -249,6 +250,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(votes_are_kept::VotesAreKept::default()),
         Box::new(leader_is_stable::LeaderIsStable::default()),
         Box::new(only_unstarted_tasks_move::OnlyUnstartedTasksMove::default()),
+        Box::new(in_place_needs_an_approved_key::InPlaceNeedsAnApprovedKey::default()),
         Box::new(in_place_starts_once::InPlaceStartsOnce::default()),
         Box::new(unstarted_tasks_are_not_lost::UnstartedTasksAreNotLost::default()),
         Box::new(attempts_are_recorded::AttemptsAreRecorded::default()),

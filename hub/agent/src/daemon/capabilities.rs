@@ -68,7 +68,9 @@ fn offered_commands(allowed: &CommandConsent, isolation: Option<Isolation>) -> C
     if allowed.projects.is_empty() || (unconfined && !allowed.unconfined) {
         // Only the owner's own jobs that run directly in the owner's folders ("in place") remain, because they need no
         // sandbox.
-        let projects = Vec::from_iter(allowed.named_owner().map(CommandConsent::owner_entry));
+        let key = allowed.named_key().map(CommandConsent::key_entry);
+        let owner = allowed.named_owner().map(CommandConsent::owner_entry);
+        let projects = sorted(key.into_iter().chain(owner).collect());
         return CommandConsent { projects, ..CommandConsent::default() };
     }
     CommandConsent { projects: sorted(allowed.projects.clone()), unconfined, ..allowed.clone() }

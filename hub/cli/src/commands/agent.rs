@@ -236,8 +236,8 @@ async fn name_owner(global: &Global, config: &mut AgentConfig, token: Option<&To
         return Err(Failure::usage("the current context is for another hub than the one that this agent connects to")
             .with_fix(FIX));
     }
-    session.warn_of_other_keys().await;
     config.commands.projects.push(CommandConsent::owner_entry(user));
+    config.commands.projects.extend(session.key_id.map(CommandConsent::key_entry));
     session.client.set_retry_policy(RetryPolicy::Unlimited);
     Ok(session)
 }

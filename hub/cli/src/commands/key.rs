@@ -3,13 +3,14 @@
 use crate::session::{Session, ids};
 use crate::terminal::fail::{CommandResult, Failure};
 use crate::terminal::output::{self, Column, field, with_symbol};
-use crate::terminal::prompt::{confirm, some_of};
+use crate::terminal::prompt::{ask, confirm, is_interactive, some_of};
 use clap::Subcommand;
 use forge_api::project::{Key, NewKey};
 use forge_api::requests::KeyRequest;
 use forge_api::user::User;
 use forge_client::Request;
 use forge_event::Scope;
+use reqwest::Method;
 use std::path::PathBuf;
 
 #[derive(Subcommand)]
@@ -56,6 +57,13 @@ DIR/admin.key. Existing keys stay valid until you revoke them.")]
         #[arg(long, value_name = "DIR", conflicts_with_all = ["label", "user", "project", "provider", "scopes", "expires_at"])]
         data: Option<PathBuf>,
     },
+    /// Let another of your API keys run `--in-place` jobs on your own agents
+    #[command(after_help = "Run this with the key that started the agents, or with one that they serve already.
+Whoever has the approved key can run commands in your Unix account on those machines.")]
+    Approve {
+        /// Key ID or label
+        id: String,
+    },
     /// Permanently revoke an API key, and the open invitations that it has created
     #[command(after_help = "The last key that has cluster:admin and does not expire cannot be revoked.")]
     Revoke {
@@ -96,6 +104,18 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
             session.print::<NewKey>(request, &[field!("id", id), field!("key", key)]).await?;
             output::hint(session.global.format, "store this key now; it will not be shown again");
             Ok(0)
+        }
+        Verb::Approve { id } => {
+            let id = ids::KEY.find(&session.client, &id).await?;
+            let key: Key = session.client.json(Request::get(format!("/v1/keys/{id}"))).await?;
+            if is_interactive(session.global.yes) {
+                ask(&format!(
+                    "Let whoever has {id} \"{}\" (created {}) run commands in your Unix account?",
+                    key.label, key.created_at
+                ))?;
+            }
+            let request = Request { method: Method::PUT, ..Request::get(format!("/v1/keys/{id}/approval")) };
+            session.print(request, COLUMNS).await
         }
         Verb::Revoke { id } => {
             let id = ids::KEY.find(&session.client, &id).await?;

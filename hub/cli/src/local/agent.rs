@@ -161,8 +161,8 @@ pub struct Commands {
     pub allow_project: Vec<String>,
     /// Run your own `--in-place` jobs, directly in their folder on a shared disk
     ///
-    /// These jobs run without a sandbox, and can use any folder. The agent needs your API key, to know whose jobs they
-    /// are.
+    /// These jobs run without a sandbox, and can use any folder. The agent needs your API key. It runs the jobs of
+    /// that key, and of the keys that you create with it from now on or approve with `forge key approve`.
     #[arg(long)]
     pub in_place: bool,
     /// ID of the user whose `--in-place` jobs this agent runs; set by the pool that this user has started

@@ -18,7 +18,7 @@ use forge_api::requests::{
 };
 use forge_api::user::User;
 use forge_client::{Client, Request};
-use forge_event::{CommandConsent, Scope};
+use forge_event::{CommandConsent, KeyId, Scope};
 use forge_hub::Hub;
 use forge_hub::node::Node;
 use forge_hub::node::config::{Listen, NodeFile};
@@ -132,7 +132,8 @@ impl Dev {
         wait_for_voters(&nodes[0].hub, options.nodes).await?;
         let state = dev_state(&options.data, &client).await?;
         let owner = forge_local_cluster::client(vec![nodes[0].url()], "", &state.key)?;
-        let agents = start_agents(options, &client, &owner, &state.project, pythons, policy).await?;
+        let owner_key = forge_api::key::parse(&state.key).map_err(anyhow::Error::msg)?.id;
+        let agents = start_agents(options, &client, &owner, owner_key, &state.project, pythons, policy).await?;
         let ready = Ready {
             context: context.into(),
             url: nodes[0].url(),
@@ -236,11 +237,13 @@ async fn dev_state(data: &Path, client: &Client) -> Result<DevState> {
     Ok(state)
 }
 
-/// Starts the agents, enrolling those that are new, and waits until all have connected. `owner` has the dev key.
+/// Starts the agents, enrolling those that are new, and waits until all have connected. `owner` has the dev key,
+/// whose ID is `owner_key`.
 async fn start_agents(
     options: &DevOptions,
     client: &Client,
     owner: &Client,
+    owner_key: KeyId,
     project: &str,
     pythons: &Pythons,
     mut policy: SandboxPolicy,
@@ -291,8 +294,8 @@ async fn start_agents(
             config.sandbox = options.sandbox;
             config.sandbox.check(&policy, &config.volumes.paths()).map_err(anyhow::Error::msg)?;
         }
-        if runs_tasks {
-            config.commands.projects.extend(user.map(CommandConsent::owner_entry));
+        if runs_tasks && let Some(user) = user {
+            config.commands.projects.extend([CommandConsent::owner_entry(user), CommandConsent::key_entry(owner_key)]);
         }
         config.policy = policy.clone();
         agents.push(fleet.start(config).await?);

@@ -34,7 +34,7 @@ pub struct Session {
     pub global: Global,
     pub notices: Arc<Notices>,
     /// The ID of the API key, unless there is none or it is malformed.
-    key_id: Option<KeyId>,
+    pub key_id: Option<KeyId>,
 }
 
 impl Session {
@@ -89,11 +89,7 @@ impl Session {
         let others = keys.iter().filter(|key| key.user == own.user && key.id != own.id);
         let others = Vec::from_iter(others.map(|key| format!("{} (created {})", key.id, key.created_at)));
         if !others.is_empty() {
-            output::warn(&format!(
-                "your user has other keys, whose holders can act as you, including on machines that run your jobs \
-                 under your own account: {}; revoke any that you do not know with `forge key revoke`",
-                others.join(", ")
-            ));
+            output::warn(&format!("your user has other keys, whose holders can act as you: {}", others.join(", ")));
             output::err(
                 "  help: see `forge key list`, and revoke any key that is not yours with `forge key revoke ID`",
             );

@@ -114,6 +114,7 @@ fn log_node_event(index: EventIndex, event: &Event, key: &RequestingKey) {
         Event::InvitationAccepted(_) => line!(info, index, "invitation accepted", key),
         Event::UserChanged(e) => line!(info, index, "user changed", user = %e.user, role = e.role.map(display), key),
         Event::UserRemoved(e) => line!(info, index, "user removed", user = %e.user, key),
+        Event::KeyApproved(e) => line!(info, index, "API key approved", approved = %e.key, key),
         Event::KeyRevoked(e) => line!(info, index, "API key revoked", revoked = %e.key, key),
         _ => {}
     }

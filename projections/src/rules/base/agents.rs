@@ -10,7 +10,7 @@
 //! part of its earnings that is still held, and that it can forfeit.
 
 use super::decider::Decider;
-use crate::agents::{Kept, Lost};
+use crate::agents::{Kept, Lost, Starter};
 use crate::rejection::{Admitted, Rejection};
 use crate::scheduler::Grace;
 use crate::world::World;
@@ -37,7 +37,10 @@ pub fn enrolled(world: &mut World, e: &AgentEnrolled) {
     world.verification.trust_mut().enrol(id, e.anchor);
     world.scheduler.fleet_mut().enrol(id, e.provider, world.verification.trust()[id].lease_limit(), world.batch.index);
     // If a user's pool has started the machine, the agent belongs to that user.
-    if let Some(user) = world.agents.pools().user_of_machine(e.enrolment) {
+    if let Some(machine) = world.agents.pools().machine_of_token(e.enrolment)
+        && let Some(user) = machine.user
+    {
+        world.agents.set_starter(id, machine.key.map_or(Starter::Unknown, Starter::Key));
         world.scheduler.fleet_mut().set_owner(id, user, &world.agents[id].capabilities);
     }
     // The agent has no session yet. The countdown makes sure that it is forgotten even if it never connects.

@@ -6,7 +6,7 @@
 use crate::demand::Demand;
 use crate::world::World;
 use alloc::borrow::Cow;
-use forge_event::{AgentId, DurationMs, JobId, ProviderId, ShardIndex, Timestamp};
+use forge_event::{AgentId, DurationMs, JobId, KeyId, ProviderId, ShardIndex, Timestamp};
 
 /// How long a job waits for an agent that has been drained, or that has disconnected since the job was submitted.
 const ABSENCE_MAX: DurationMs = DurationMs(300_000);
@@ -37,6 +37,9 @@ pub enum Objection {
     Unconfirmable,
     /// The agent will probably shut down before the task has finished.
     LeavesTooSoon,
+    /// The task would run in place in the agent's own account, and the agent does not serve `key`, which submitted the
+    /// job. `starter` is the key that started the agent, if that is known.
+    UnservedKey { key: KeyId, starter: Option<KeyId> },
     /// The agent has just failed the shard, and is avoided until this time.
     AvoidedUntil(Timestamp),
     /// The shard is suspected of crashing agents, and a crash of this agent would prove nothing, because it belongs to

@@ -16,5 +16,6 @@ pub mod payments;
 pub mod recall;
 pub mod results;
 pub mod retries;
+pub mod served_keys;
 pub mod trust;
 pub mod unmet_requirement;

@@ -20,7 +20,7 @@ use alloc::vec::Vec;
 use forge_contract::states::EnrolmentState;
 use forge_event::{
     AgentJoined, DurationMs, Elapsed, Event, EventIndex, MachineEnd, MachineEnded, MachineRequested, PoolDeferred,
-    PoolForgotten, PoolLost, PoolPolled,
+    PoolForgotten, PoolLost, PoolPolled, RequestOrigin,
 };
 
 /// How long a pool's engine, such as Slurm, may take to list a newly requested machine before the hub considers that
@@ -227,6 +227,18 @@ pub(super) fn decide(d: &mut Decider<'_>) {
         } else {
             d.emit(PoolForgotten { pool });
         }
+    }
+}
+
+/// Records a poll. The key of a pool that runs its owner's jobs in place is the starter of that pool's agents.
+pub(super) fn polled(world: &mut World, by: Option<&RequestOrigin>, e: &PoolPolled) {
+    let now = world.now();
+    let key = by.and_then(|by| by.key);
+    world.agents.pools_mut().record_poll(e, key, now);
+    if let Some(key) = key
+        && e.spec.commands.named_owner().is_some()
+    {
+        world.tenants.users_mut().add_starter(key);
     }
 }
 

@@ -39,6 +39,10 @@ pub fn admit(world: &World, by: Option<&RequestOrigin>, e: &TasksAdded, adapters
     }
 
     let by = by.copied().unwrap_or_default();
+    // An agent decides by the job's key whether to run its tasks in place.
+    ensure(job.in_place().is_none() || by.key == job.by.key, || {
+        Rejection::invalid_transition(ACTION, "all tasks of a job in place must come from one API key")
+    })?;
     let adapter = job.adapter(adapters).tasks().expect("only jobs with tasks are open");
     let summary = summary_after(world, by, e, adapter);
     // A task's agent can read every blob of the job, so one submitter's tasks could read another's variables.

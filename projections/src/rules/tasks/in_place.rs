@@ -17,6 +17,7 @@
 use crate::jobs::Job;
 use crate::judge::{Delay, Work};
 use crate::rules::base::candidates::{Objection, candidates};
+use crate::rules::base::served_keys;
 use crate::world::{RowOutcome, TaskRow, World};
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -131,6 +132,9 @@ pub fn objection(
 ) -> Option<Objection> {
     let job = &world.jobs[id];
     job.in_place()?;
+    if let Some(objection) = served_keys::objection(world, job, agent) {
+        return Some(objection);
+    }
     let record = &world.scheduler.fleet()[agent];
     // The task runs at most once, so a pool's machine has to stay long enough for it. The cap keeps a task with a long
     // time limit from being refused by every machine. Other agents need not stay for any time.

@@ -3,18 +3,18 @@
 use super::{Command, Runner, credits, milliseconds};
 use crate::harness::{Hub, fake};
 use forge_event::{
-    Addresses, AgentCleared, AgentDrained, AgentEnrolled, AgentId, AgentLink, AgentLost, AgentStopping, AgentUndrained,
-    AgentsObserved, AttemptNumber, AttemptStatus, AttemptsObserved, Capabilities, ClusterRecovered, CommandConsent,
-    CreditIssued, CreditRevoked, Dependency, Diagnostic, Digest, DurationMs, EffectFailed, EffectFailure,
-    EnrolmentCreated, EnrolmentRevoked, Event, EventIndex, Fact, FailureCode, JobCancelRequested, JobChange, JobId,
-    JobLimit, LeaseId, LeasesRenewed, Limits, LostReason, NodeAdmitted, NodeId, NodeInvited, NodeLost, Observation,
-    PayoutConfirmed, PayoutRequested, PayoutReturned, Phase, ProcessId, ProjectChanged, ProjectConsentSet, ProjectId,
-    ProviderId, RequestOrigin, Requirements, RetentionChanged, Reuse, ReviewSettled, Run, Runs, ShardReportedFailed,
-    TasksAdded, TasksCancelRequested, TrustLevel, TrustLevelRequested, UserConsentSet, VerificationChanged,
-    VerificationSetting, Verify,
+    Addresses, AgentClaimed, AgentCleared, AgentDrained, AgentEnrolled, AgentId, AgentLink, AgentLost, AgentStopping,
+    AgentUndrained, AgentsObserved, AttemptNumber, AttemptStatus, AttemptsObserved, Capabilities, ClusterRecovered,
+    CommandConsent, CreditIssued, CreditRevoked, Dependency, Diagnostic, Digest, DurationMs, EffectFailed,
+    EffectFailure, EnrolmentCreated, EnrolmentRevoked, Event, EventIndex, Fact, FailureCode, JobCancelRequested,
+    JobChange, JobId, JobLimit, KeyApproved, KeyCreated, KeyId, KeyRevoked, LeaseId, LeasesRenewed, Limits, LostReason,
+    NodeAdmitted, NodeId, NodeInvited, NodeLost, Observation, PayoutConfirmed, PayoutRequested, PayoutReturned, Phase,
+    ProcessId, ProjectChanged, ProjectConsentSet, ProjectId, ProviderId, RequestOrigin, Requirements, RetentionChanged,
+    Reuse, ReviewSettled, Run, Runs, Scope, ShardReportedFailed, TasksAdded, TasksCancelRequested, TrustLevel,
+    TrustLevelRequested, UserConsentSet, VerificationChanged, VerificationSetting, Verify,
 };
 use forge_projections::adapter::TaskVerdict;
-use forge_projections::genesis::ADMIN;
+use forge_projections::genesis::{ADMIN, PROJECT};
 use forge_projections::leader_started;
 
 /// Parses a job name and shard ranges, such as `j/0-3,7`.
@@ -70,6 +70,7 @@ impl Runner {
                 self.commit(vec![started.into()]);
                 self.commit(vec![outcome.into()]);
             }
+            ["use", "key", name] => self.hub.key = self.keys[name],
             ["work"] => self.work(command),
             ["run", "pool", name] => self.run_pool(name, command),
             ["poll", name] => self.poll(name, command),
@@ -131,6 +132,20 @@ impl Runner {
                     _ => self.hub.api_fact(CreditRevoked { project, amount, reference }),
                 }
             }
+            ["create", "key", name] => {
+                self.keys.insert(name.into(), KeyId::from_event(index));
+                self.hub.api_fact(KeyCreated {
+                    label: name.into(),
+                    user: Some(ADMIN),
+                    scopes: Scope::ALL.to_vec(),
+                    project: Some(PROJECT),
+                    digest: Digest::of(name.as_bytes()),
+                    ..KeyCreated::default()
+                })
+            }
+            ["approve", "key", name] => self.hub.api_fact(KeyApproved { key: self.keys[name] }),
+            ["revoke", "key", name] => self.hub.api_fact(KeyRevoked { key: self.keys[name] }),
+            ["claim", agent] => self.hub.api_fact(AgentClaimed { agent: self.agents[agent], user: ADMIN }),
             ["trust", provider] => {
                 let provider = self.providers[provider];
                 self.hub.api_fact(UserConsentSet { user: ADMIN, provider, is_allowed: true })
@@ -332,6 +347,9 @@ impl Runner {
     fn joined(&self, agent: AgentId, command: &Command<'_>) -> Fact {
         let default = Hub::capabilities();
         let id_or_name = |name: String| self.projects.get(&name).map_or(name, ToString::to_string);
+        let started_with = command.text("started_with").map(|name| CommandConsent::key_entry(self.keys[&name]));
+        let projects = command.list("commands").into_iter().map(id_or_name);
+        let owner = if command.has("owned") { Some(CommandConsent::owner_entry(ADMIN)) } else { None };
         let capabilities = Capabilities {
             host: command.text("host").unwrap_or_default(),
             cpu_class: command.text("cpu").unwrap_or(default.cpu_class),
@@ -350,7 +368,7 @@ impl Runner {
                 None
             },
             commands: CommandConsent {
-                projects: command.list("commands").into_iter().map(id_or_name).collect(),
+                projects: started_with.into_iter().chain(projects).chain(owner).collect(),
                 network: command.has("network"),
                 unconfined: false,
                 volumes: command

@@ -7,8 +7,9 @@ mod transcript;
 
 use crate::harness::Hub;
 use crate::harness::fake::ADAPTERS;
-use forge_event::{AgentId, Credits, EventIndex, Fact, JobId, PoolPolled, ProjectId, ProviderId};
+use forge_event::{AgentId, Credits, EventIndex, Fact, JobId, KeyId, PoolPolled, ProjectId, ProviderId};
 use forge_projections::Rejection;
+use forge_projections::genesis::ADMIN_KEY;
 use forge_projections::replay::{Options, verify};
 use std::collections::BTreeMap;
 
@@ -20,6 +21,8 @@ pub struct Runner {
     projects: BTreeMap<String, ProjectId>,
     providers: BTreeMap<String, ProviderId>,
     tokens: BTreeMap<String, EventIndex>,
+    /// The administrator's API keys.
+    keys: BTreeMap<String, KeyId>,
     /// The settings of each pool, and the machines that its engine lists.
     pools: BTreeMap<String, PoolPolled>,
     transcript: Vec<String>,
@@ -87,6 +90,7 @@ impl Runner {
             projects: BTreeMap::new(),
             providers: BTreeMap::new(),
             tokens: BTreeMap::new(),
+            keys: BTreeMap::from([("first".into(), ADMIN_KEY)]),
             pools: BTreeMap::new(),
             transcript: Vec::new(),
         }

@@ -2,10 +2,14 @@
 
 use super::{Command, Runner};
 use forge_event::{CommandConsent, Digest, DurationMs, PoolPolled, PoolSpec};
+use forge_projections::genesis::ADMIN;
 
 impl Runner {
     pub(super) fn run_pool(&mut self, name: &str, command: &Command<'_>) {
-        let projects = command.list("commands").iter().map(|name| self.projects[name].to_string()).collect();
+        let mut projects = Vec::from_iter(command.list("commands").iter().map(|name| self.projects[name].to_string()));
+        if command.number("in_place", 0) == 1 {
+            projects.push(CommandConsent::owner_entry(ADMIN));
+        }
         let spec = PoolSpec {
             runner: command.text("runner").unwrap_or("ada".into()),
             machines_max: command.number("max", 10) as u32,

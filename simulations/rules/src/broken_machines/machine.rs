@@ -8,7 +8,7 @@ use forge_event::{
 };
 use forge_memory_hub::{MemoryHub, facts};
 use forge_projections::World;
-use forge_projections::genesis::{ADMIN, PROJECT};
+use forge_projections::genesis::{ADMIN, ADMIN_KEY, PROJECT};
 use forge_protocol::limits::PROGRESS_INTERVAL_MS;
 use forge_tasks::command::{Outcome, TaskResult};
 use std::collections::BTreeMap;
@@ -87,6 +87,7 @@ impl Machine {
             ..facts::capabilities()
         };
         if self.case.mode == Mode::InPlace {
+            capabilities.commands.projects.insert(0, CommandConsent::key_entry(ADMIN_KEY));
             capabilities.commands.projects.push(CommandConsent::owner_entry(ADMIN));
             capabilities.commands.volumes.push((PROJECT.to_string(), "/users".into()));
             // After a power cut, an agent does not know what it was running.

@@ -79,9 +79,6 @@ async fn prepare(global: &Global, options: &Options) -> Result<Prepared, Failure
         _ => failure,
     })?;
     let user = if options.agent.commands.in_place { Some(session.user().await?) } else { None };
-    if user.is_some() {
-        session.warn_of_other_keys().await;
-    }
     let (engine, report) = options.resolve(templates, &service::own_matches(), &provider, project.as_deref(), user)?;
     if report.offer.commands.projects.is_empty() {
         output::warn("without `--allow-project PROJECT`, this pool runs only the built-in kinds of job");

@@ -96,6 +96,13 @@ impl From<Remedy> for Suggestion {
                 "with a shared disk, start machines of your own",
                 "forge pool run --in-place … (or forge agent run --in-place …)"
             ),
+            ApproveKey { key, starter } => {
+                row!("if you hold {key} yourself, approve it where you use {starter}", "forge key approve {key}")
+            }
+            RestartOwnAgent => row!(
+                "restart your agents or your pool with the key that you use now",
+                "forge pool run --in-place … (or forge agent run --in-place …)"
+            ),
             TrustProvider(provider) => {
                 let provider = shell_word(&provider);
                 row!(

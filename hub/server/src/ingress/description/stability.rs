@@ -14,7 +14,7 @@ const INTERNAL_OPERATIONS: &[&[&str]] = &[
     // The Python client
     &["listValues", "retireWorkers"],
     // Joining a project, and letting a user's jobs run directly in that user's own folders
-    &["acceptInvitation", "claimAgent", "trustProvider", "distrustProvider"],
+    &["acceptInvitation", "approveKey", "claimAgent", "trustProvider", "distrustProvider"],
     // Agents and pools
     &["getBlobBlockHashes", "listPools", "pollPool"],
     // Maintenance that takes several steps, and the tuning of spot checks

@@ -12,7 +12,7 @@ use forge_api::project::{Key, KeyState, NewKey};
 use forge_api::requests::{self, KeyRequest, WantedKey};
 use forge_api::user::{self, AcceptRequest, InvitationRequest};
 use forge_api::{Code, Problem, key};
-use forge_event::{EventIndex, InvitationAccepted, KeyCreated, KeyId, KeyRevoked, Permission, Reach};
+use forge_event::{EventIndex, InvitationAccepted, KeyApproved, KeyCreated, KeyId, KeyRevoked, Permission, Reach};
 use forge_projections::FieldFault;
 use forge_projections::tenants::Key as KeyRecord;
 use serde_json::Value;
@@ -204,6 +204,21 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
         let key = world.tenants.key(key_id).filter(|key| key_id == request.key || manages(&request, key));
         key.map(|k| bodies::key(key_id, k, world, now)).ok_or_else(|| missing(&id))
     })
+}
+
+/// Approves another of your API keys, so that it can run jobs in place on your own agents.
+///
+/// The approval holds for the agents that serve the calling key, and for those that the calling key starts later.
+/// Whoever has the approved key can then run commands in the Unix accounts of those agents.
+#[utoipa::path(put, path = "/v1/keys/{id}/approval", operation_id = "approveKey", tag = "keys", params(("id" = String, Path)),
+    responses((status = 200, body = Key)), security(("key" = ["submit-jobs"])))]
+pub async fn approve(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
+    let key_id: KeyId = id.parse().map_err(|_| missing(&id))?;
+    let committed = request.commit(&Value::Null, KeyApproved { key: key_id }).await?;
+    let key =
+        request.hub().read(|world| world.tenants.key(key_id).map(|key| bodies::key(key_id, key, world, committed.at)));
+    let key = key.ok_or_else(|| missing(&id))?;
+    Ok(request.respond_committed(StatusCode::OK, &committed, &key))
 }
 
 /// Revokes an API key permanently.

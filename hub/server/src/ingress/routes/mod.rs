@@ -122,6 +122,7 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(projects::quota, projects::set_quota))
         .routes(routes!(keys::create, keys::list))
         .routes(routes!(keys::show, keys::revoke))
+        .routes(routes!(keys::approve))
         .routes(routes!(keys::invite))
         .routes(routes!(keys::accept))
         .routes(routes!(users::list))

@@ -13,6 +13,7 @@ use crate::rejection::{Admitted, FieldFault, Rejection, check_name, ensure};
 use crate::remedy::Remedy;
 use crate::rules::base::access::require_self;
 use crate::rules::base::blobs::check_inline;
+use crate::rules::base::served_keys;
 use crate::rules::base::unmet_requirement::check_schedulable;
 use crate::rules::base::unmet_requirement::what_others_lack;
 use crate::rules::execution;
@@ -112,7 +113,12 @@ pub fn submitted(world: &World, by: Option<&RequestOrigin>, e: &JobSubmitted, ad
     }
     let demand = world.demand_of(e, adapter);
     // A job that runs in place uses a user's own folder and environment, so only that user may submit it.
-    require_self(world, by, demand.in_place().map(|folder| folder.user))?;
+    if let Some(folder) = demand.in_place() {
+        require_self(world, by, Some(folder.user))?;
+        if !e.allow_wait {
+            served_keys::check_submission(world, by, folder.user)?;
+        }
+    }
     check_schedulable(world, &demand, e.allow_wait)
 }
 

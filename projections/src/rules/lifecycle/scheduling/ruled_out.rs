@@ -73,6 +73,7 @@ fn describe(objection: Objection) -> &'static str {
         Objection::OtherBuilds => "lacked the software build that the job had to use",
         Objection::Unconfirmable => "quarantined, and no other agent could have confirmed its result",
         Objection::LeavesTooSoon => "about to shut down",
+        Objection::UnservedKey { .. } => "did not run jobs in place for the job's API key",
         Objection::AvoidedUntil(_) => "had just failed this shard",
         Objection::CrashWouldNotCount => {
             "belonged to the same provider as the agents that crashed, so could not show whether the shard crashes \
