@@ -76,7 +76,7 @@ class Soak:
         if snapshot_entries:
             settings += f"snapshot_entries = {snapshot_entries}\n"
         cluster.start(3, settings)
-        cluster.forge(f"project set default --retention {RETENTION_SECONDS}s")
+        cluster.forge(f"project set default --retention {RETENTION_SECONDS}s --yes")
         cluster.forge("cluster set --retire-after 10s")
         # Commands also start during outages, so with this variable, none has a reason to fail.
         os.environ["FORGE_WAIT_FOR_HUB"] = "1"

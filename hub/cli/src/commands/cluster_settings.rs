@@ -1,10 +1,9 @@
 //! `forge cluster set` and `forge cluster status --settings`.
 
-use super::deletion::or_none;
+use super::deletion::{confirm_retention, or_none};
 use crate::session::Session;
 use crate::terminal::fail::{AUTH, CommandResult, Failure, NOT_FOUND};
 use crate::terminal::output::{self, Column, column, field};
-use crate::terminal::prompt::confirm;
 use forge_api::cluster::Leadership;
 use forge_api::fields::suggestion;
 use forge_api::requests::TransferRequest;
@@ -117,8 +116,7 @@ pub async fn set(session: &Session, changes: Changes) -> CommandResult {
     // `None` leaves the period unchanged, and `Some(None)` removes it.
     let period = retention.map(|period| if period == "none" { None } else { Some(period) });
     if let Some(Some(period)) = &period {
-        let question = format!("Delete the finished jobs and unused uploads of every project after {period}");
-        confirm(session.global.yes, &question)?;
+        confirm_retention(session.global.yes, "every project", period)?;
     }
     if period.is_some() || retire_after.is_some() {
         let request = Request::patch("/v1/cluster/retention", &RetentionRequest { retire_after, period });

@@ -4,7 +4,7 @@ use crate::jobs::group;
 use crate::session::{Session, ids};
 use crate::terminal::fail::{CommandResult, Failure, NOT_FOUND};
 use crate::terminal::output::{self, Column, column, field, join};
-use crate::terminal::prompt::confirm;
+use crate::terminal::prompt::{confirm, is_interactive};
 use forge_api::job::Job;
 use forge_api::project::{Project, Quota};
 use forge_api::readable::{bytes, counted, credits};
@@ -132,6 +132,28 @@ const RETENTION: &[Column<ProjectRetention>] = &[
     column("effective period", |retention| or_none(&retention.effective_period)),
 ];
 
+/// Asks before the retention period of `projects` is set. A period of less than a day may be a mistake, such as `6m`
+/// for six months, and would delete nearly everything at once. So it needs `--yes` where nobody can be asked.
+pub fn confirm_retention(yes: bool, projects: &str, period: &str) -> Result<(), Failure> {
+    const DAY_MS: u64 = 86_400_000;
+    let duration = forge_api::text::duration(period)
+        .map_err(|expected| Failure::usage(format!("invalid retention period `{period}`: {expected}")))?;
+    if duration.0 >= DAY_MS {
+        return confirm(yes, &format!("Delete the finished jobs and unused uploads of {projects} after {period}"));
+    }
+    let units = [("hour", 3_600_000), ("minute", 60_000), ("second", 1000)];
+    let (unit, ms) = units.into_iter().find(|(_, ms)| duration.0.is_multiple_of(*ms)).unwrap_or(("millisecond", 1));
+    let in_words = counted(duration.0 / ms, unit);
+    if !yes && !is_interactive(yes) {
+        return Err(Failure::usage(format!(
+            "a retention period of `{period}` means {in_words}, and deletes all older results of {projects} at once"
+        ))
+        .with_fix("for months, give the period in days, such as `180d`")
+        .with_fix("to keep results for less than a day, add `--yes`"));
+    }
+    confirm(yes, &format!("Delete the finished jobs and unused uploads of {projects} after only {in_words}"))
+}
+
 /// Shows a project's retention period, or sets it to `period`, which may be `none`.
 pub async fn retention(session: &Session, name: &str, period: Option<String>) -> CommandResult {
     let id = ids::PROJECT.find(&session.client, name).await?;
@@ -139,7 +161,7 @@ pub async fn retention(session: &Session, name: &str, period: Option<String>) ->
     let Some(period) = period else { return session.print(Request::get(path), RETENTION).await };
     let period = if period == "none" { None } else { Some(period) };
     if let Some(period) = &period {
-        confirm(session.global.yes, &format!("Delete the finished jobs and unused uploads of {id} after {period}"))?;
+        confirm_retention(session.global.yes, &id, period)?;
     }
     session.print(Request::put(path, &ProjectRetentionRequest { period }), RETENTION).await
 }

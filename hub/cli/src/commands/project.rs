@@ -89,7 +89,8 @@ pub struct Changes {
     unlimited: Option<bool>,
     /// Delete finished jobs and unused uploads after this long, e.g. 30d, or `none`
     ///
-    /// Jobs and uploads that are already older than this are deleted at once.
+    /// Jobs and uploads that are already older than this are deleted at once. The unit `m` means minutes, and a script
+    /// needs --yes for less than a day.
     #[arg(long, value_name = "DURATION")]
     retention: Option<String>,
     /// Let this provider's agents run the project's programs; an ID, or a name if your key can list providers

@@ -21,3 +21,19 @@ fn replacing_a_context_is_reported() {
     assert_eq!(add("http://old:7400").stderr, "");
     add("http://new:7400").and_error("replaced context prod (http://old:7400");
 }
+
+#[test]
+fn retention_of_less_than_a_day_needs_confirmation() {
+    let home = Home::new();
+    let mut dev = home.start_dev(1);
+    dev.line();
+    let admin_key = std::fs::read_to_string(home.path("dev/n1/admin.key")).expect("read the admin key");
+    for command in [&["project", "set", "demo"][..], &["cluster", "set"]] {
+        let set =
+            |options: &[&str]| home.run(&[command, &["--key", admin_key.trim(), "--retention"], options].concat());
+        set(&["6m"]).with(2).and_error("means 6 minutes").and_error("add `--yes`");
+        set(&["23h"]).with(2);
+        set(&["24h"]).with(0);
+        set(&["6m", "--yes"]).with(0);
+    }
+}

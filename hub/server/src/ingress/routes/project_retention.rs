@@ -28,7 +28,8 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 
 /// Sets or removes a project's retention period, after which finished jobs and unused uploads are deleted.
 ///
-/// The period also applies to the project's existing jobs and uploads, so anything older is deleted at once.
+/// The period also applies to the project's existing jobs and uploads, so anything older is deleted at once. The unit
+/// `m` means minutes, so six months are `180d`.
 #[utoipa::path(put, path = "/v1/projects/{id}/retention", operation_id = "setProjectRetention", tag = "projects",
     params(("id" = String, Path, description = "Project ID or name")), request_body = ProjectRetentionRequest, responses((status = 200, body = ProjectRetention)),
     security(("key" = ["set-policy"])))]
