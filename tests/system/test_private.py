@@ -1,6 +1,7 @@
 """Nothing private travels by accident: each rule, for every way to send or to save files."""
 
 import importlib
+import json
 import re
 import shlex
 import subprocess
@@ -18,6 +19,7 @@ from forge_hub.project import _environment
 from forge_hub.transport._transport import Transport
 
 MANUAL = Path(__file__).parents[2] / "hub/docs/reference/private-files.md"
+KEY_CASES = json.loads((Path(__file__).parents[1] / "paths/private_keys.json").read_text())
 WAYS = ["cli", "python", "snakemake"]
 IGNORED = "# a\n*.pem\n!public.pem\n/work/top\nbuild/\nwork/**/deep\nwork/all/**\n!kept\n\\#b \nv[^0-4]?\nc\\*\r\n"
 
@@ -78,6 +80,48 @@ def test_folder_leaves_out_private_files_unless_they_are_named(lab, way):
     found, said = send(lab, way, "work", *named)
     assert found == {*ordinary, *named, "work/scan"}
     assert "not sending" not in said
+
+
+def write_case(path, case):
+    """Write a case of the table, whose placeholders keep the table short and free of anything like a real key."""
+    create([path])
+    text = case["contents"].encode().replace(b"{digits}", b"Ab0+/cD9" * 8)
+    Path(path).write_bytes(text.replace(b"{63 KiB}", b"\xff\0" * (63 << 9)))
+
+
+def refusal(lab, way, *inputs):
+    """Return the error with which a client refuses to send some inputs."""
+    if way == "cli":
+        return lab.sh(shlex.join(["forge", "run", *(f"--input={path}" for path in inputs), "--", "true"]), code=2)
+    with pytest.raises(forge_hub.InvalidRequestError) as caught:
+        send(lab, way, *inputs)
+    return str(caught.value)
+
+
+@pytest.mark.parametrize("way", ["cli", "python"])
+def test_private_key_is_recognised_by_its_contents(lab, way):
+    for number, case in enumerate(KEY_CASES):
+        write_case(f"work/{number}/notes.txt", case)
+        if case["is_key"]:
+            for given in (f"work/{number}", f"work/{number}/*.txt"):
+                assert f"work/{number}/notes.txt" in refusal(lab, way, given), case["name"]
+    ordinary = [f"work/{number}" for number, case in enumerate(KEY_CASES) if not case["is_key"]]
+    assert send(lab, way, *ordinary)[0] == {f"{folder}/notes.txt" for folder in ordinary}
+
+
+@pytest.mark.parametrize("way", ["cli", "python"])
+def test_private_key_is_sent_only_if_it_is_named(lab, way):
+    create(["work/certificate.pem", "linked/data"])
+    write_case("work/server.pem", KEY_CASES[0])
+    write_case("elsewhere/notes", KEY_CASES[0])
+    Path("linked/link").symlink_to("../elsewhere/notes")
+    assert "server.pem" in refusal(lab, way, "work/*.pem")
+    assert "linked/link" in refusal(lab, way, "linked")
+    assert send(lab, way, "work/server.pem")[0] == {"work/server.pem"}
+    Path(".forgeignore").write_text("server.pem")
+    assert send(lab, way, "work/*.pem")[0] == {"work/certificate.pem"}
+    Path(".forgeignore").write_text("!server.pem")
+    assert send(lab, way, "work/*.pem")[0] == {"work/certificate.pem", "work/server.pem"}
 
 
 @pytest.mark.needs("git")

@@ -1,7 +1,7 @@
 //! Decides which files are not uploaded when an input is a folder or a wildcard pattern. The Python client has the same
 //! rule in `_private.py`.
 
-use forge_api::private::{IGNORE_FILE, holds_credentials, is_version_control, suggests_secret};
+use forge_api::private::{IGNORE_FILE, holds_credentials, holds_private_key, is_version_control, suggests_secret};
 use forge_tasks::command::check_path;
 use ignore::Match;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
@@ -9,7 +9,7 @@ use rustix::fs::{Access, access};
 use std::collections::HashMap;
 use std::path::{Component, Path, PathBuf};
 
-/// The hint that is shown when an input contains files whose names suggest that they hold a secret.
+/// The hint that is shown when an input contains files that may hold a secret.
 pub const NAME_OR_IGNORE: &str =
     "list each such file in a `.forgeignore`: as `NAME` to leave it out, or as `!NAME` to send it";
 /// The folder to which the data files of git-annex and DataLad link.
@@ -22,7 +22,7 @@ pub enum Reason {
     VersionControl,
     Ignored,
     Generated,
-    /// The name suggests a secret, so the user has to decide.
+    /// The name suggests a secret or the file contains a private key, so the user has to decide.
     Suspicious,
     Unsupported,
 }
@@ -87,8 +87,8 @@ impl InputFilter {
                 reasons.push(reason);
             }
         }
-        // A pattern such as `*.pem` asks for such files.
-        if pattern.iter().any(|part| suggests_secret(&part.to_string_lossy())) {
+        // A pattern such as `*.pem` asks for files with such names, but its author may have meant only certificates.
+        if pattern.iter().any(|part| suggests_secret(&part.to_string_lossy())) && !holds_private_key(path) {
             reasons.retain(|reason| *reason != Reason::Suspicious);
         }
         Ok(reasons.into_iter().min())
@@ -107,7 +107,9 @@ impl InputFilter {
             return Ok(Some(Reason::Generated));
         }
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        Ok(if suggests_secret(&name) { Some(Reason::Suspicious) } else { None })
+        // The contents behind a link are judged with its target, unless the link stands for a file of git-annex.
+        let is_key = || (!path.is_symlink() || is_annexed(path)) && holds_private_key(path);
+        Ok(if suggests_secret(&name) || is_key() { Some(Reason::Suspicious) } else { None })
     }
 
     /// Returns `Some(true)` if the `.forgeignore` files exclude an absolute path, `Some(false)` if they include it with

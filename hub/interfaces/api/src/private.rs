@@ -1,7 +1,9 @@
-//! The names of credential files and version-control folders, which the CLI and the agent must not upload by accident.
+//! Recognises credential files and version-control folders, which the CLI and the agent must not upload by accident.
 //!
 //! `docs/reference/private-files.md` lists them. Tests compare that page with this module and with the Python client.
 
+use std::fs::File;
+use std::io::Read;
 use std::path::Path;
 
 /// Names that mark the folder that contains them as a virtual environment or a cache. Such a folder is neither uploaded
@@ -47,6 +49,15 @@ const SECRET_EXTENSIONS: [&str; 11] =
     ["env", "jks", "kdbx", "key", "keytab", "p12", "pem", "pfx", "ppk", "tfstate", "tfvars"];
 const SECRET_WORDS: [&str; 8] =
     ["accesskey", "apikey", "credential", "kagglejson", "kubeconfig", "password", "rootkey", "secret"];
+/// The texts that introduce a private key in the formats PEM, OpenPGP, SSH2, PuTTY and age.
+const KEY_MARKERS: [&str; 5] =
+    ["PRIVATE KEY-----", "PRIVATE KEY BLOCK-----", "PRIVATE KEY ----", "PuTTY-User-Key-File-", "AGE-SECRET-KEY-1"];
+/// A marker counts only if this many base64 digits in a row follow it, after at most [`KEY_HEADER_BYTES_MAX`] other
+/// bytes. A program that merely mentions a marker has no such digits.
+const KEY_DIGITS_MIN: usize = 40;
+const KEY_HEADER_BYTES_MAX: usize = 256;
+/// How much of the start of a file is searched for a private key.
+const SEARCHED_BYTES_MAX: u64 = 64 << 10;
 /// The name of the file in which a user lists the paths of a folder that are not to be uploaded.
 pub const IGNORE_FILE: &str = ".forgeignore";
 
@@ -100,6 +111,30 @@ pub fn suggests_secret(name: &str) -> bool {
         || ends_with(name.trim_end_matches(".txt"), "key")
 }
 
+/// Returns whether a path leads to a readable file that contains a private key, whatever its name.
+///
+/// The Python client has the same rule, and both must pass the cases in `tests/paths/private_keys.json`.
+pub fn holds_private_key(path: &Path) -> bool {
+    let mut start = Vec::new();
+    // Opening anything but a file, such as a named pipe, could block.
+    path.is_file()
+        && File::open(path).and_then(|file| file.take(SEARCHED_BYTES_MAX).read_to_end(&mut start)).is_ok()
+        && contains_private_key(&start)
+}
+
+fn contains_private_key(bytes: &[u8]) -> bool {
+    let has_digits = |rest: &[u8]| {
+        let near = &rest[..rest.len().min(KEY_HEADER_BYTES_MAX + KEY_DIGITS_MIN)];
+        let mut runs = near.split(|byte| !byte.is_ascii_alphanumeric() && !b"+/".contains(byte));
+        runs.any(|run| run.len() >= KEY_DIGITS_MIN)
+    };
+    // Testing the first letter of the markers skips nearly all positions cheaply.
+    let mut starts = (0..bytes.len()).filter(|start| matches!(bytes[*start], b'A' | b'P'));
+    starts.any(|start| {
+        KEY_MARKERS.iter().any(|marker| bytes[start..].strip_prefix(marker.as_bytes()).is_some_and(has_digits))
+    })
+}
+
 /// Returns whether an absolute path is a well-known credential, or the data directory of a node or an agent.
 pub fn holds_credentials(path: &Path, is_folder: bool) -> bool {
     let text = path.as_os_str().as_encoded_bytes();
@@ -132,6 +167,7 @@ mod tests {
         assert_eq!(listed("| Data directories"), DATA_DIRECTORIES.concat());
         assert_eq!(listed("| Suspicious extensions"), SECRET_EXTENSIONS);
         assert_eq!(listed("| Suspicious words"), SECRET_WORDS);
+        assert_eq!(listed("| Private keys"), KEY_MARKERS);
     }
 
     #[test]

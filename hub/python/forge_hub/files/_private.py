@@ -46,6 +46,8 @@ _ANNEX = "/.git/annex/objects/"
 _ENDINGS = tuple(f"/{name}" for name in CREDENTIALS)
 #: The parts of a name that HFS+ or NTFS disregards.
 _DISREGARDED = re.compile("[\u200c-\u200f\u202a-\u202e\u206a-\u206f\ufeff]|:.*")
+#: The marker of a private key, followed by its base64 digits.
+_KEY = re.compile(rb"(?s)(PRIVATE KEY(-| BLOCK-| )----|PuTTY-User-Key-File-|AGE-SECRET-KEY-1).{0,256}[A-Za-z0-9+/]{40}")
 _SPELLINGS = {*VERSION_CONTROL, *(f"{name[1:]}~1" for name in VERSION_CONTROL)}
 
 
@@ -83,8 +85,16 @@ def suggests_secret(name: str) -> bool:
     )
 
 
+def holds_private_key(path: Path) -> bool:
+    """Return whether a path leads to a readable file that has a private key in its first 64 KiB."""
+    if os.path.isfile(path):
+        with contextlib.suppress(OSError), open(path, "rb", buffering=0) as file:
+            return bool(_KEY.search(file.read(64 << 10)))
+    return False
+
+
 def refuse_secrets(paths: Collection[str]) -> None:
-    """Raise `InvalidRequestError` if there are any of these files, whose names suggest secrets."""
+    """Raise `InvalidRequestError` if there are any of these files, which may hold secrets."""
     if paths:
         fixes = ["list each such file in a `.forgeignore`: as `NAME` to leave it out, or as `!NAME` to send it"]
         fixes.append("to send such a file just this once, name it as an input")
@@ -128,8 +138,8 @@ class InputFilter:
         steps = (*reversed(Path(match).parents), Path(match))
         unnamed = (Path(os.path.abspath(step)) for step in steps if step.name not in named)
         reasons = {reason for step in unnamed if (reason := self.check(step, step.parent))}
-        # A pattern such as `*.pem` asks for such files.
-        if len(reasons) > 1 or any(map(suggests_secret, named)):
+        # A pattern such as `*.pem` asks for files with such names, but its author may have meant only certificates.
+        if len(reasons) > 1 or (any(map(suggests_secret, named)) and not holds_private_key(Path(match))):
             reasons.discard(SUSPICIOUS)
         return min(reasons, default=None)
 
@@ -157,7 +167,9 @@ class InputFilter:
             return None if rule.is_negated else IGNORE_FILE
         if os.path.isdir(path) and is_generated(path):
             return GENERATED
-        if suggests_secret(path.name):
+        # The contents behind a link are judged with its target, unless the link stands for a file of git-annex.
+        has_contents = not os.path.islink(path) or _ANNEX in os.path.realpath(path)
+        if suggests_secret(path.name) or (has_contents and holds_private_key(path)):
             return SUSPICIOUS
         if self._repository and (rule := self._rule_for(path, GIT_IGNORE_FILE)) and not rule.is_negated:
             return default or GIT_IGNORE_FILE

@@ -201,7 +201,7 @@ impl Inputs {
         absent.map(|(reason, name)| (name.clone(), reason.name())).collect()
     }
 
-    /// Fails if an input folder contains files whose names suggest a secret, and warns about files that cannot be sent.
+    /// Fails if an input folder contains files that may hold a secret, and warns about files that cannot be sent.
     /// Call it after adding the last input.
     pub fn check_left_out(&self) -> Result<(), Failure> {
         let left_out_as = |wanted: Reason| {
