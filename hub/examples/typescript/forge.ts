@@ -12,7 +12,8 @@ const RETRY_DELAY_MS = 1000;
 const pause = () => new Promise((resolve) => setTimeout(resolve, RETRY_DELAY_MS));
 
 /** Returns a client for the cluster whose nodes have these URLs. */
-export function connect(urls: string[], key: string) {
+export function connect(addresses: string[], key: string) {
+  const urls = addresses.map((address) => (address.includes("://") ? address : `https://${address}`));
   let current = 0;
 
   /** Sends a request to one node after another, until one gives a final answer. */

@@ -52,7 +52,7 @@ def test_arguments_override_the_environment_which_overrides_the_file(
     assert _context.resolve(None, None, None, None).ca == "/a.pem", "the saved key goes only to its own hub"
     monkeypatch.setenv("FORGE_KEY", "ke")
     assert _context.resolve(None, "k", None, None) == _context.Context(("http://e1", "http://e2"), "k")
-    assert _context.resolve(None, None, None, "b") == _context.Context(("http://b:1",), "kb")
+    assert _context.resolve(None, None, None, "b") == _context.Context(("https://b:1",), "kb")
     with pytest.raises(forge_hub.NotFoundError, match="available contexts: a, b"):
         forge_hub.Client(context="c")
 

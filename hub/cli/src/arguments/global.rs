@@ -3,8 +3,16 @@
 use super::time::point_in_time;
 use crate::terminal::output::{Color, Format};
 use clap::Args;
+use std::convert::Infallible;
 
 const GLOBAL: &str = "Global options";
+
+/// Returns the base URL for an address. One without a scheme means HTTPS, so that an API key is never sent in clear
+/// unless the user has written `http://`. An empty address, as from an empty environment variable, stays empty.
+pub fn url_of(address: &str) -> String {
+    let address = address.trim().trim_end_matches('/');
+    if address.is_empty() || address.contains("://") { address.into() } else { format!("https://{address}") }
+}
 
 /// Options accepted by every command.
 #[derive(Args, Clone, Debug, Default)]
@@ -17,8 +25,9 @@ pub struct Global {
     /// Context (saved hub URL and credentials) to use; see `forge context list`
     #[arg(long, global = true, env = "FORGE_CONTEXT", help_heading = GLOBAL)]
     pub context: Option<String>,
-    /// Comma-separated node URLs (overrides the context)
+    /// Comma-separated node URLs; HOST:PORT means HTTPS (overrides the context)
     #[arg(long, global = true, env = "FORGE_URL", value_delimiter = ',', help_heading = GLOBAL)]
+    #[arg(value_parser = |address: &str| Ok::<_, Infallible>(url_of(address)))]
     pub url: Vec<String>,
     /// API key (overrides the context)
     #[arg(long, global = true, env = "FORGE_KEY", hide_env_values = true, help_heading = GLOBAL)]

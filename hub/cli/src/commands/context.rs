@@ -127,7 +127,7 @@ fn set_urls(global: &Global, contexts: &Contexts) -> Result<(), Failure> {
         return Err(Failure::usage("saving a new context, key or CA certificate needs the name of the context")
             .with_fix("run `forge context set NAME --url URL --key KEY`"));
     };
-    let urls = global.url.iter().map(|url| url.trim_end_matches('/').to_owned()).collect();
+    let urls = global.url.clone();
     let updated_context = Context { urls, discovered: Vec::new(), ..contexts.named(&name)?.clone() };
     Contexts::change(|contexts| contexts.contexts.insert(name.clone(), updated_context).is_some())?;
     output::note(global.format, &format!("context \"{name}\" now uses {}", global.url.join(", ")));

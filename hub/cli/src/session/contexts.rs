@@ -1,6 +1,6 @@
 //! Contexts: named hub URLs and credentials, stored in `contexts.toml`.
 
-use crate::arguments::global::Global;
+use crate::arguments::global::{Global, url_of};
 use crate::terminal::fail::Failure;
 use anyhow::Context as _;
 use forge_log::files::check_owner;
@@ -211,8 +211,7 @@ pub fn resolve(global: &Global) -> Result<(String, Context), Failure> {
         context.key = Some(key.trim().to_string());
     }
     for url in &mut context.urls {
-        let trimmed = url.trim().trim_end_matches('/');
-        *url = if trimmed.contains("://") { trimmed.into() } else { format!("http://{trimmed}") };
+        *url = url_of(url);
     }
     // With a CA certificate, the client uses TLS even for an `http` URL. So drop the saved CA if the user has given
     // both a key and `http` URLs that the context does not know, which indicates another hub.

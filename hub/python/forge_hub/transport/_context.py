@@ -43,7 +43,7 @@ def resolve(
     known = [*saved.get("urls", ()), *saved.get("discovered", ())]
     urls = url.split(",") if isinstance(url, str) else url or known
     urls = [each.strip().rstrip("/") for each in urls if each.strip()] or [DEFAULT_URL]
-    urls = [each if "://" in each else f"http://{each}" for each in urls]
+    urls = [each if "://" in each else f"https://{each}" for each in urls]
     # A CA makes the client use TLS even for an `http` URL, so the saved one applies only to its own cluster and key.
     known += [each.replace("//127.0.0.1:", "//localhost:") for each in known]
     if not key or any(each in known or not each.startswith("http://") for each in urls):

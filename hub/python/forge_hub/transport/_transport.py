@@ -455,6 +455,8 @@ def _network_failure(node: str, error: HTTPError, waits_for_hub: bool) -> Unavai
         fix = "pass the cluster's CA certificate as `ca=`, or set FORGE_CA"
         raise AuthenticationError(f"the certificate of {node} is not trusted: {cause}", "untrusted", [fix]) from None
     fix = "check the URL, or start a hub on this machine with `forge_hub.local()`"
+    if isinstance(cause, ssl.SSLError) and cause.reason in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"):
+        fix = "check the port; if the hub has no TLS, start its URL with http://"
     return UnavailableError(f"could not reach {node}: {cause}", "unreachable", [fix])
 
 

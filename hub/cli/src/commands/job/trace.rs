@@ -2,6 +2,7 @@
 //!
 //! Spans are derived from the event log on demand, so any past job can be traced and tracing adds no overhead.
 
+use crate::arguments::global::url_of;
 use crate::jobs::watch;
 use crate::session::{Session, ids};
 use crate::terminal::fail::{CommandResult, Failure, NOT_FOUND, UNAVAILABLE};
@@ -103,7 +104,7 @@ async fn read(session: &Session, id: &str) -> Result<Value, Failure> {
 
 /// Sends a trace to an OTLP/HTTP collector.
 async fn send(collector: &str, trace: &Value) -> Result<(), Failure> {
-    let url = format!("{}/v1/traces", collector.trim_end_matches('/'));
+    let url = format!("{}/v1/traces", url_of(collector));
     let failed = |cause: String| Failure::new(UNAVAILABLE, "collector", format!("failed to send to {url}: {cause}"));
     let client = reqwest::Client::builder().timeout(SEND_TIMEOUT).build().map_err(|error| failed(cause_of(&error)))?;
     let response = client.post(&url).json(trace).send().await.map_err(|error| failed(cause_of(&error)))?;
