@@ -1,4 +1,4 @@
-"""A large global is pickled for each submission, and a module's large value only if it is assigned or sent."""
+"""A large variable is pickled for each submission, so that a call never gets an old value."""
 
 from __future__ import annotations
 
@@ -9,6 +9,14 @@ import pytest
 from sessions import Session
 
 from forge_hub import LocalClient
+
+TABLES = """
+import numpy
+BYTES = bytearray(70_000)
+PRICES = {n: 0 for n in range(20_000)}
+GRID = numpy.zeros((200, 200), order="F")
+MODEL = {"weights": [0] * 70_000}
+"""
 
 
 @pytest.fixture(scope="module")
@@ -26,14 +34,36 @@ def test_each_job_compares_all_of_a_large_value(session: Session) -> None:
     """)
 
 
-def test_change_inside_a_large_value_of_a_module_has_to_be_sent(session: Session) -> None:
+def test_change_inside_a_large_value_of_a_module_is_sent(session: Session) -> None:
+    session.run(f"write('tables.py', {TABLES!r})")
     session.run("""
-        write("tables.py", "SMALL = bytearray(60_000)\\nLARGE = bytearray(70_000)")
         import tables
-        tables.SMALL[77] = tables.LARGE[77] = 1
-        def read(): return tables.SMALL[77], tables.LARGE[77]
-        assert hub.submit(read).result() == (1, 0)
-        assert hub.options(send="tables.LARGE").submit(read).result() == (1, 1)
+        def read(_): return tables.BYTES[77], tables.PRICES[77], tables.GRID[7, 7], tables.MODEL["weights"][77]
+        for value in (1, 2, 0):
+            tables.BYTES[77] = tables.PRICES[77] = tables.GRID[7, 7] = tables.MODEL["weights"][77] = value
+            check(read)
+    """)
+
+
+def test_large_value_that_changes_between_two_imports_is_sent_under_both_names(session: Session) -> None:
+    session.run("""
+        write("first.py", "TABLE = bytearray(70_000)")
+        write("second.py", "from first import TABLE")
+        import first
+        first.TABLE[77] = 1
+        import second
+        check(lambda _: (second.TABLE[77], second.TABLE is first.TABLE))
+    """)
+
+
+def test_unchanged_large_value_of_a_module_stays_home_and_gets_one_hint(session: Session) -> None:
+    session.run("""
+        write("noise.py", "import os\\nTABLE = bytearray(os.urandom(1 << 20))")
+        import noise
+        warned.clear()
+        futures = [pool.submit(lambda: noise.TABLE[:16]) for _ in range(12)]
+        assert noise.TABLE[:16] not in [each.result() for each in futures]
+        assert ["`noise.TABLE` is large" in str(each.message) for each in warned] == [True]
     """)
 
 

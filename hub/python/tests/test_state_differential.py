@@ -226,9 +226,9 @@ CLAUSES = [
 assert pool.submit(lambda: config.SECRET).result() != config.SECRET
 assert hub.options(send="config.SECRET").submit(lambda: config.SECRET).result() == config.SECRET
 """,
-    """# A change inside a module's large value needs `send`.
+    """# A change inside a module's large value is sent.
 config.TABLE[5] = 1
-assert pool.submit(lambda: config.TABLE[5]).result() == 0
+assert pool.submit(lambda: config.TABLE[5]).result() == 1
 assert hub.options(send=config).submit(lambda: config.TABLE[5]).result() == 1
 """,
     """# A computed name needs `send`.

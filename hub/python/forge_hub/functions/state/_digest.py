@@ -1,19 +1,24 @@
-"""Hashes small values, so that this process can tell later whether something inside them has changed."""
+"""Hashes values, so that this process can tell later whether something inside them has changed."""
 
 from __future__ import annotations
 
-import hashlib
+import math
 import pathlib
+import pickle
+import sys
 import types
 from dataclasses import dataclass, field
 from typing import Any
 
 import cloudpickle
+from blake3 import blake3
 
 from . import _code
 
 #: A value is *small* if its pickle has at most this size.
 SMALL_BYTES_MAX = 64 << 10
+#: From this size on, pickling a variable for each submission is worth a hint.
+HINT_BYTES_MIN = 1 << 20
 IMMUTABLE = frozenset({type(None), bool, int, float, str, bytes, type(pathlib.Path())})
 
 
@@ -22,35 +27,38 @@ class Digest:
     hash: object
     #: The objects whose IDs were hashed. Holding them keeps those IDs from being reused.
     held: list[Any] = field(compare=False)
+    #: The size of the pickle that was hashed.
+    bytes: int = 0
 
 
-def digest(value: Any) -> Digest | None:
-    """Return the digest of a value, or None if its pickle exceeds `SMALL_BYTES_MAX` or cannot be written."""
+def digest(value: Any, bytes_max: float = math.inf) -> Digest | None:
+    """Return the digest of a value, or None if its pickle exceeds `bytes_max` or cannot be written."""
     if type(value) is types.FunctionType and not (value.__closure__ or value.__kwdefaults__ or value.__dict__):
         # A fast path: most variables of a module are plain functions, and each submission digests all of them.
         defaults = value.__defaults__
         if not defaults or IMMUTABLE.issuperset(map(type, defaults)):
             return Digest((id(value.__code__), id(defaults)), [value.__code__, defaults])
-    file = _HashingFile()
+    file = _HashingFile(bytes_max)
     pickler = _DigestPickler(file)
     try:
         pickler.dump(value)
     except Exception:
         return None
-    return Digest(file.hash.digest(), pickler.held)
+    return Digest(file.hash.digest(), pickler.held, file.size)
 
 
 class _HashingFile:
-    def __init__(self) -> None:
-        self.hash = hashlib.sha256()
-        self._size = 0
+    def __init__(self, bytes_max: float) -> None:
+        self.hash = blake3()
+        self.size = 0
+        self._bytes_max = bytes_max
 
     def write(self, data: Any) -> None:
-        view = memoryview(data)
-        self._size += view.nbytes
-        if self._size > SMALL_BYTES_MAX:
-            raise OverflowError("the value is not small")
-        self.hash.update(view.tobytes())
+        view = pickle.PickleBuffer(data).raw()
+        self.size += view.nbytes
+        if self.size > self._bytes_max:
+            raise OverflowError("the value is too large")
+        self.hash.update(view)
 
 
 class _DigestPickler(cloudpickle.Pickler):  # type: ignore[misc]
@@ -74,10 +82,11 @@ class _DigestPickler(cloudpickle.Pickler):  # type: ignore[misc]
             return self._by_identity(obj, obj.__wrapped__)
         if issubclass(kind, (type, types.ModuleType, types.CodeType)):
             return self._by_identity(obj)
-        if kind in self.dispatch_table:
-            return NotImplemented
+        if kind is getattr(sys.modules.get("numpy"), "memmap", None) and obj.mode in ("r", "r+", "w+"):
+            # The contents are those of a file, which may be larger than the memory.
+            return self._by_identity(obj)
         try:
-            return obj.__reduce_ex__(5)
+            return self.dispatch_table[kind](obj) if kind in self.dispatch_table else obj.__reduce_ex__(5)
         except Exception:
             return self._by_identity(obj)
 

@@ -27,9 +27,9 @@ from typing import Any
 
 from ...project import _distributions
 from ...project._imports import imports_within
-from .._replica import ABSENT, Key, module_of, plain_hash, read_variable
+from .._replica import ABSENT, Key, plain_hash, read_variable
 from . import _code
-from ._digest import IMMUTABLE, Digest, digest
+from ._digest import HINT_BYTES_MIN, IMMUTABLE, SMALL_BYTES_MAX, Digest, digest
 
 
 class Import:
@@ -41,7 +41,7 @@ class Import:
         self.source = source
         #: The module and the classes that it has defined, by qualified name.
         self.owners: dict[str, Any] = {}
-        #: Each variable's object, with its digest if it is small and could change.
+        #: Each variable's object, with its digest if it could change.
         self.baselines: dict[Key, tuple[Any, Digest | None]] = {}
         #: Hashes of the variables, with which a worker checks that its import has produced the same values.
         self.hashes: dict[Key, str] = {}
@@ -61,8 +61,8 @@ class Import:
         """Record a variable as it is now: for this process to notice changes, and for workers to check their import."""
         baseline_digest = _baseline_digest(value)
         self.baselines[key] = (value, baseline_digest)
-        is_too_large = baseline_digest is None and not _changes_only_by_assignment(value)
-        if is_too_large or _code.is_library_code(value):
+        is_small = baseline_digest.bytes <= SMALL_BYTES_MAX if baseline_digest else _changes_only_by_assignment(value)
+        if not is_small or _code.is_library_code(value):
             return
         if value_hash := plain_hash(value, _is_local_module):
             self.hashes[key] = value_hash
@@ -90,6 +90,10 @@ class Import:
     @functools.cached_property
     def imports_dynamically(self) -> bool:
         return _code.imports_dynamically(self.code)
+
+    @functools.cached_property
+    def large_variables(self) -> set[Key]:
+        return {key for key, (_, each) in self.baselines.items() if each and each.bytes >= HINT_BYTES_MIN}
 
     def changes(self) -> dict[Key, Any]:
         """Return the variables that have been assigned, changed or deleted since the import."""
@@ -138,13 +142,19 @@ class Epoch:
     imports: dict[str, Import] = field(default_factory=dict)
     #: The first variable that held each small object after an import, by the object's ID.
     origins: dict[int, Key] = field(default_factory=dict)
+    #: The digest of each object after the first import that held it, by the object's ID.
+    first_digests: dict[int, Digest] = field(default_factory=dict)
 
     def add(self, record: Import) -> None:
         """Add an import, and note which of its objects a pickle can refer to instead of copying them."""
         self.imports[record.name] = record
-        for key, (value, small_digest) in record.baselines.items():
+        for key, (value, baseline) in record.baselines.items():
             # Library code is pickled by its name in the library, so a worker need not import this module for it.
-            if small_digest and not _code.is_library_code(value) and type(value) not in (tuple, frozenset):
+            if not baseline or _code.is_library_code(value):
+                continue
+            self.first_digests.setdefault(id(value), baseline)
+            # Workers check only small values against this process's import, so a large one is copied.
+            if baseline.bytes <= SMALL_BYTES_MAX and type(value) not in (tuple, frozenset):
                 self.origins.setdefault(id(value), key)
 
     def reachable(self, modules: Iterable[str]) -> list[Import]:
@@ -183,11 +193,10 @@ def _changes_only_by_assignment(value: Any) -> bool:
 
 def _baseline_digest(value: Any) -> Digest | None:
     """Return the digest by which a change inside a value is noticed, or None if none is needed or possible."""
-    if origin := epoch.origins.get(id(value)):
-        # Workers get the object as an earlier import made it, whatever has happened to it since.
-        _, original_digest = epoch.imports[module_of(origin)].baselines[origin]
-        return original_digest
-    return None if _changes_only_by_assignment(value) else digest(value)
+    if _changes_only_by_assignment(value):
+        return None
+    # Workers get the object as an earlier import made it, whatever has happened to it since.
+    return epoch.first_digests.get(id(value)) or digest(value)
 
 
 def _is_local_module(name: str) -> bool:

@@ -4,7 +4,7 @@ can reach. On a worker, `_replica` installs it.
 * A *variable* is a global or a class attribute. Its `Key` is ``(owner, name)``, where the owner is its module or class.
 * A *group* is the variables that share mutable objects, and are therefore pickled together. Most groups have just one.
 * A *version* is the hash of a group's pickle. A worker replaces a variable whose version has changed.
-* A *digest* is a cheap hash of a small value, by which this process notices changes inside it.
+* A *digest* is a hash of a value, by which this process notices changes inside it.
 * `Uses` lists the script's globals and the user's classes that some pickled code refers to.
 """
 
@@ -32,13 +32,12 @@ from .._pickling import Packed, Pickler, Snapshot
 from .._replica import ABSENT, Key, OwnerKey, module_of, read_variable
 from . import _code, _imports, _variables
 from ._code import SCRIPT, Uses
-from ._digest import Digest, digest
+from ._digest import HINT_BYTES_MIN, SMALL_BYTES_MAX, Digest, digest
 from ._variables import Group, Origin, Value
 
 #: How many different functions an executor can alternate between without pickling their small variables again.
 CACHED_SNAPSHOTS_MAX = 64
-#: A variable of this size causes a hint when this many submissions have pickled it.
-HINT_BYTES_MIN = 1 << 20
+#: A variable of `HINT_BYTES_MIN` causes a hint when this many submissions have pickled it.
 HINT_SUBMISSIONS = 10
 
 _submission: contextvars.ContextVar[object] = contextvars.ContextVar("submission", default=None)
@@ -133,8 +132,9 @@ class Tracker:
         while True:
             builder = _SnapshotBuilder(uses, changes, self.inputs, self._initializer_groups)
             self.imported |= builder.imported()
+            examined = set(modules)
             modules = _imports.may_reach(self.imported, builder.uses.imports_dynamically)
-            found = self.changes_in(modules)
+            found = self.changes_in([record for record in modules if record not in examined])
             if found.keys() <= changes.keys():
                 break
             changes |= found
@@ -149,6 +149,8 @@ class Tracker:
         for record in modules:
             if sys.modules.get(record.name) is record.module:
                 changes |= record.changes()
+                for key in record.large_variables - changes.keys():
+                    _warn_if_often_pickled(_replica.label(key))
         for target in self._send:
             changes |= _variables_to_send(target)
         return changes
@@ -286,7 +288,7 @@ class _CachedSnapshot:
         values = [sys.argv, changes, *map(_read_global, self._globals)]
         for kind in self._classes:
             values.append({name: read_variable(kind, name) for name in _code.variable_names(kind)})
-        return digest(values)
+        return digest(values, SMALL_BYTES_MAX)
 
 
 class _SnapshotBuilder:
@@ -330,7 +332,7 @@ class _SnapshotBuilder:
         """Return whether another thread has changed a variable since it was pickled."""
         if any(_read_global(name) is not self._objects[_global_key(name)] for name in self.uses.globals):
             return True
-        return any(digest(obj) != self._digests[key] for key, obj in self._objects.items())
+        return any(digest(obj, SMALL_BYTES_MAX) != self._digests[key] for key, obj in self._objects.items())
 
     def label(self, key: Key) -> str:
         """Return a variable's name as the user would write it."""
@@ -405,7 +407,7 @@ class _SnapshotBuilder:
 
     def _record(self, key: Key, obj: Any) -> None:
         self._objects[key] = obj
-        self._digests[key] = digest(obj)
+        self._digests[key] = digest(obj, SMALL_BYTES_MAX)
 
     def _store_merged(self, group: Group) -> None:
         """Store a group. If stored groups share a mutable object with it, pickle all their variables as one group."""
