@@ -45,9 +45,8 @@ print({second}.result())"""
     assert "do not get the output files of job" in warning
 
 
-@pytest.mark.parametrize("files", FILES)
-def test_executor_says_once_that_later_calls_miss_the_files_of_earlier_ones(lab, files):
-    script = f"with hub.options({files}).executor() as pool: [pool.submit(write, name).result() for name in 'abc']"
+def test_executor_says_once_that_later_calls_miss_the_files_of_earlier_ones(lab):
+    script = "with hub.options(outputs='out/*').executor() as pool: [pool.submit(write, n).result() for n in 'abc']"
     _, (warning,) = run(lab, script)
     assert "later calls may not see `out/a`" in warning
 

@@ -206,10 +206,6 @@ class Runner:
         if maxtasksperchild is not None and not (isinstance(maxtasksperchild, int) and maxtasksperchild > 0):
             raise ValueError("maxtasksperchild must be a positive int or None")
         caller = self._caller("executor")
-        if caller.workdir and caller.is_sandboxed:
-            # A script would go on to read its results, and silently find none.
-            detail = "a pool cannot have a `workdir`, because changes to it would not be saved until the pool ends"
-            raise TypeError(f"{detail}; use `inputs` and `outputs`, or `hub.map`")
         executor = Executor(caller, processes, initializer, tuple(initargs), maxtasksperchild)
         return Pool(executor, has_per_call_files=any(map(callable, caller.inputs)))
 

@@ -191,7 +191,7 @@ def test_options_are_honoured_by_every_way_of_calling(
     def write(_: int) -> None:
         Path("changed").write_text("row")
 
-    if way == "pool":
+    if way in ("executor", "pool"):
         with pytest.raises(TypeError, match="cannot have a `workdir`"):
             WAYS[way]({"workdir": "."}, hub, write)
     else:

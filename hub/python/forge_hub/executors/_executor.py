@@ -40,6 +40,10 @@ class Executor(concurrent.futures.Executor):
         max_tasks_per_child: int | None,
     ) -> None:
         _check_positive(max_workers=max_workers, max_tasks_per_child=max_tasks_per_child)
+        if caller.workdir and caller.is_sandboxed:
+            # A script would go on to read a finished call's files, and silently find old ones or none.
+            detail = "an executor or a pool cannot have a `workdir`, whose changes are saved only when a job ends"
+            raise TypeError(f"{detail}; name the files in `inputs` and `outputs`, or use `hub.map`")
         self._queue = CallQueue(caller, max_workers, initializer, initargs)
         self._queue.sender.fields["calls_per_worker"] = max_tasks_per_child
         if not caller.is_on_this_machine:

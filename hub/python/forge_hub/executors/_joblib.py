@@ -15,6 +15,7 @@ from joblib.parallel import AutoBatchingMixin, ParallelBackendBase
 
 from ..errors import ForgeWarning
 from ..functions import _calls, _memmaps, _pickling
+from ..functions.state._tracker import one_submission
 from ._queue import CallQueue
 
 if TYPE_CHECKING:
@@ -78,6 +79,9 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
 
     def _open_queue(self) -> None:
         caller = self._caller()
+        if caller.workdir and caller.is_sandboxed and getattr(self.parallel, "return_generator", False):
+            detail = "`return_as` a generator cannot have a `workdir`, whose changes are saved only when a loop ends"
+            raise TypeError(f"{detail}; name the files in `inputs` and `outputs`")
         options = self._options
         self.terminate()
         initializer = options.get("initializer")
@@ -95,7 +99,7 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
             self._open_queue()
         assert self._queue
         # Submit the calls separately. Otherwise timing, which sizes the batches, would decide which share arguments.
-        futures = []
+        calls: list[tuple[Any, ...]] = []
         for function, args, kwargs in func.items:
             # scikit-learn attaches this process's warning filters, which may refer to libraries that workers lack.
             if type(function).__module__ == "sklearn.utils.parallel" and hasattr(function, "warning_filters"):
@@ -103,7 +107,9 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
                 function.warning_filters = _pickling.portable_filters(function.warning_filters)
             batch_of_one = copy.copy(func)
             batch_of_one.items = [(function, args, kwargs)]
-            futures.append(self._queue.submit(_calls.name_of(function), batch_of_one, (), {}, as_given=(args, kwargs)))
+            calls.append((_calls.name_of(function), batch_of_one, (), {}, (args, kwargs)))
+        with one_submission():
+            futures = [self._queue.submit(*call) for call in calls]
         batch = _gather(futures)
         if callback is not None:
             batch.add_done_callback(callback)
@@ -111,6 +117,11 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
 
     def retrieve_result_callback(self, out: Future[Any]) -> Any:
         return out.result()
+
+    def stop_call(self) -> None:
+        """Save the working directory after each loop of a `Parallel` that is reused."""
+        if self._queue and self._queue.sender.remote_workdir:
+            self.terminate()
 
     def terminate(self) -> None:
         queue, self._queue = self._queue, None

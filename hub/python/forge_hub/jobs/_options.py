@@ -145,7 +145,7 @@ class CallOptions(TaskOptions, total=False):
     ----------
     workdir : path
         Run in a writable copy of this folder, which a worker's calls share. What they create or change comes back
-        when the job has ended, or the executor is shut down. It also applies to `Runner.run`.
+        when the job has ended, so executors and pools reject it. It also applies to `Runner.run`.
     inputs : path, callable, or an iterable of them
         Files, folders or globs that every call finds in its working directory, read-only. A callable gets the
         arguments of each call, with those keywords that it accepts, and returns the paths that only that call needs.
