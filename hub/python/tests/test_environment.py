@@ -21,6 +21,7 @@ from forge_hub.project import _environment
 from forge_hub.project._disk import File
 from forge_hub.project._environment import RecordingPickler, capture
 from forge_hub.project._layout import SITE_PACKAGES, Environment, mirrored
+from forge_hub.project._tree import Placeholder
 
 
 @pytest.fixture
@@ -163,10 +164,10 @@ def test_this_package_is_shipped_without_its_optional_dependencies() -> None:
     assert pinned & {"blake3", "forge-hub", "joblib", "numpy", "tqdm", "urllib3"} == {"blake3", "tqdm", "urllib3"}
 
 
-def test_large_data_is_left_out_and_large_code_is_rejected(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    write(project, {"heavy/__init__.py": "#" * 2000, "heavy/weights.bin": "0" * (2 << 20)})
-    assert own(capture(["heavy"], pin=False)) == ["heavy/__init__.py"]
-    (project / "heavy/weights.bin").unlink()
+def test_data_of_a_package_counts_towards_its_limit(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    write(project, {"heavy/__init__.py": "", "heavy/weights.bin": "0" * (2 << 20)})
+    assert own(capture(["heavy"], pin=False)) == ["heavy/__init__.py", "heavy/weights.bin"]
+    write(project, {"heavy/weights.bin": "0" * 2000})
     monkeypatch.setattr(_environment, "BYTES_MAX", 1000)
     with pytest.raises(InvalidRequestError, match="cannot send `heavy`"):
         capture(["heavy"], pin=False)
@@ -243,16 +244,27 @@ def test_declared_dependencies_give_one_environment(project: Path, script: None,
         assert capture(imported, pin=True).packages == ["frames==1", "plots==2", "stats==2"]
 
 
-def test_secrets_and_ignored_files_stay_home(project: Path, script: None) -> None:
-    sent = ["conf/a.yaml", "kept.csv", "public.pem", "tokenizer.json"]
+def test_files_around_a_script_stay_home(project: Path, script: None) -> None:
+    write(
+        project, dict.fromkeys(["run.py", "unused.py", "conf/a.yaml", "kept.csv"], "x") | {".forgeignore": "!kept.csv"}
+    )
+    found = capture([], pin=False)
+    assert own(found) == ["run.py"]
+    assert found.files[mirrored(str(project / "conf/a.yaml"))] == Placeholder(1)
+
+
+def test_secrets_and_ignored_files_of_a_package_stay_home(project: Path, script: None) -> None:
+    sent = ["__init__.py", "conf/a.yaml", "kept.csv", "public.pem", "token.py", "tokenizer.json"]
     left = [".env", ".git/config", "conf/prod.env", "conf/secrets.yaml", "id_rsa", "tls.key", "a.csv", "patients/a"]
     left += ["secrets.prod.yaml", "credentials-dev.json", "terraform.tfstate.backup", "prod.env.bak", "service_key.txt"]
-    write(project, dict.fromkeys([*sent, *left, "../outside"], "x"))
+    left += ["run.log", "secrets/a.txt"]
+    package = project / "parcel"
+    write(package, dict.fromkeys([*sent, *left, "../outside"], "x"))
     write(project, {".gitignore": "*.csv\n!tls.key", ".forgeignore": "patients/\n!kept.csv\n!public.pem\n!.env"})
-    write(project, {"account.json": "-----BEGIN PRIVATE KEY-----"})
+    write(package, {"account.json": "-----BEGIN PRIVATE KEY-----\n" + "A" * 64})
     for number, target in enumerate(["../outside", "..", ".", ".env", "patients/a", "missing"]):
-        (project / f"link{number}").symlink_to(target)
-    assert own(capture([], pin=False)) == sent
+        (package / f"link{number}").symlink_to(target)
+    assert own(capture(["parcel"], pin=False)) == [f"parcel/{path}" for path in sent]
 
 
 def test_ignored_module_stays_home_although_it_is_imported(project: Path) -> None:
@@ -268,14 +280,15 @@ def test_home_folder_is_never_a_project(project: Path, script: None, monkeypatch
 
 
 def test_changed_file_is_sent_with_the_next_job(project: Path, script: None) -> None:
-    write(project, {"scores.csv": "old"})
-    first = capture([], pin=False)
-    assert capture([], pin=False) is first
-    write(project, {"scores.csv": "2"})
-    found = capture([], pin=False)
-    assert found.files[mirrored(str(project / "scores.csv"))].contents == b"2"
+    write(project, {"parcel/__init__.py": "", "parcel/scores.csv": "old"})
+    first = capture(["parcel"], pin=False)
+    assert capture(["parcel"], pin=False) is first
+    write(project, {"parcel/scores.csv": "2"})
+    found = capture(["parcel"], pin=False)
+    assert found.files[mirrored(str(project / "parcel/scores.csv"))].contents == b"2"
 
 
 def test_files_that_the_repository_excludes_stay_home(project: Path, script: None) -> None:
-    write(project, {".git/info/exclude": "*.txt", ".gitignore": "!kept.txt", "kept.txt": "", "notes.txt": ""})
-    assert own(capture([], pin=False)) == ["kept.txt"]
+    write(project, {".git/info/exclude": "*.txt", ".gitignore": "!kept.txt"})
+    write(project / "parcel", dict.fromkeys(["__init__.py", "kept.txt", "notes.txt"], ""))
+    assert own(capture(["parcel"], pin=False)) == ["parcel/__init__.py", "parcel/kept.txt"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import glob
 import importlib
 import json
@@ -177,8 +178,11 @@ def test_files_that_do_not_travel_are_reported(hub: Client) -> None:
 
 def test_file_that_was_not_sent_is_listed_and_cannot_be_opened(hub: Client) -> None:
     assert sorted(hub.submit(glob.glob, "data/*").result()) == sorted(glob.glob("data/*"))
-    with pytest.raises(PermissionError) as raised:
+    with pytest.raises(PermissionError, match=r"inputs=\['data/b.txt'\]"):
         hub.submit(Path.read_text, Path("data/b.txt")).result()
+    assert hub.submit(lambda: ctypes.CDLL(None).open(b"data/b.txt", os.O_RDONLY)).result() == -1
+    with pytest.raises(subprocess.CalledProcessError) as raised:
+        hub.submit(subprocess.check_call, ["cat", "data/b.txt"]).result()
     assert "inputs=" in raised.value.__notes__[-1]
 
 

@@ -25,12 +25,13 @@ from concurrent.futures import ProcessPoolExecutor
 import forge_hub
 
 def inherited():
+    import in_extra_folder
     umask = os.umask(0)
     os.umask(umask)
     return {
         "sys_argv": sys.argv,
         "dir": sorted(os.listdir()),
-        "sys_path": __import__("in_extra_folder").NAME,
+        "sys_path": in_extra_folder.NAME,
         "authkey": multiprocessing.current_process().authkey.hex(),
         "name": multiprocessing.parent_process() is None,
         "start_method": multiprocessing.get_start_method(),

@@ -35,7 +35,6 @@ from typing import Any, NamedTuple
 
 from ..display._progress import Watch
 from ..errors import ConflictError, ForgeError, NotFoundError, calling_line, warn, warning_origin
-from ..files import _changes
 from ..files._private import quote
 from ..functions._calls import Caller, Sender
 from ..functions._core import PythonCore, python_core_of
@@ -160,12 +159,12 @@ class CallQueue:
         self._finish_times: deque[float] = deque(maxlen=RELEASED_AHEAD_MAX)
         #: The earlier jobs that may have unfinished calls, followed by the job that takes new calls.
         self._jobs: list[_QueueJob] = []
-        #: The jobs whose working directories are downloaded when the queue ends.
+        #: The jobs whose working directories are downloaded when the queue ends. Only joblib can have any.
         self._workdir_jobs: list[PythonCore] = []
-        #: Whether all calls had finished before the next ones to be sent. The user may have changed files meanwhile.
-        self._was_idle = False
-        #: Whether calls have been submitted since the inputs were last read.
-        self._has_new_calls = False
+        #: How many calls have been submitted: in all, when the queue was last idle, and when the files were last read.
+        self._submitted_count = 0
+        self._idle_count = 0
+        self._read_count = 0
         self._has_warned_of_files = False
         self._is_sending = False
         self._is_closed = False
@@ -241,10 +240,9 @@ class CallQueue:
             self._check_accepting()
             if not self._has_started:
                 self._start_threads()
-            elif not self._has_unfinished_calls():
-                self._was_idle = True
-            else:
-                self._has_new_calls = True
+            self._submitted_count += 1
+            if not self._has_unfinished_calls():
+                self._idle_count = self._submitted_count
             if call.unfinished_jobs():
                 self._blocked[call.future] = call
                 self._lock.notify_all()
@@ -484,14 +482,15 @@ class CallQueue:
 
     def _send(self, calls: list[_Call]) -> None:
         """Add calls to the current job or else to a new one, and register their futures with that job."""
-        # joblib's queue serves a single loop, which is idle only by chance.
-        if self._was_idle and not self._is_for_joblib:
-            self.sender.read_files_again()
-            self._was_idle = False
-            self._warn_of_unseen_files()
-        elif self._has_new_calls and not self._is_for_joblib:
-            self._has_new_calls = False
-            self.sender.read_inputs_again()
+        # A call must get the files as they were at its submission, or later.
+        submitted_count = self._submitted_count
+        if submitted_count > self._read_count:
+            was_idle = self._idle_count > self._read_count
+            self.sender.read_files_again(is_busy=not was_idle)
+            self._read_count = submitted_count
+            # joblib's queue is idle only by chance.
+            if was_idle and not self._is_for_joblib:
+                self._warn_of_unseen_files()
         name = calls[0].name
         items = [call.packed for call in calls]
         tasks = self._add(self._jobs[-1].core, name, items) if self._jobs else None
@@ -502,15 +501,8 @@ class CallQueue:
 
     def _warn_of_unseen_files(self) -> None:
         """Say once that earlier calls have written files, which a process pool's next calls would find."""
-        if self._has_warned_of_files or not self._jobs:
-            return
-        job = self._jobs[-1].core
-        written = job.destination.saved_paths() if job.destination else set()
-        if job.workdir:
-            # If the job has been deleted, `_send` is about to replace it.
-            with contextlib.suppress(ForgeError):
-                written = {entry["path"] for entry in _changes.read(job.transport, job.path).files}
-        if written:
+        destination = self._jobs[-1].core.destination if self._jobs else None
+        if destination and not self._has_warned_of_files and (written := destination.saved_paths()):
             problem = f"later calls may not see {quote(written)}, which earlier calls wrote"
             warn(f"{problem}; to let them read those files, start a new executor")
             self._has_warned_of_files = True

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import os
 import re
+import time
 from collections import Counter, deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -23,6 +24,9 @@ UNREADABLE = "unreadable"
 #: An entry that is not sent for any other reason is still listed.
 _ABSENT = ("version control", "credentials", IGNORE_FILE, GENERATED)
 _INVALID_IN_NAMES = re.compile(r"[\\\x00-\x1f\x7f-\x9f\ud800-\udfff]")
+#: A file this recent can change again without a new timestamp. Some file systems have only whole seconds.
+_SETTLE_NS = 30 * 10**6
+_COARSE_SETTLE_NS = 2 * 10**9
 
 
 @dataclass
@@ -75,7 +79,7 @@ def walk(
             if (reason := check(source) or inherited) in _ABSENT:
                 continue
             target = _target_within(source, root) if keeps_links else None
-            if _INVALID_IN_NAMES.search(name) or not (target or os.path.isfile(source) or _is_listable(source)):
+            if _INVALID_IN_NAMES.search(name) or not (target or os.path.isfile(source) or is_listable(source)):
                 listing.unsupported.append(path)
                 continue
             is_empty = False
@@ -108,7 +112,8 @@ def select(root: Path, keeps_links: bool, is_skipped: Callable[[Path], bool] = l
     return listing
 
 
-def _is_listable(folder: Path) -> bool:
+def is_listable(folder: Path) -> bool:
+    """Return whether a path is a readable folder, and not a link to a folder above it."""
     if not (os.path.isdir(folder) and os.access(folder, os.R_OK | os.X_OK)):
         return False
     return not (folder.is_symlink() and any(folder.samefile(parent) for parent in folder.parents))
@@ -126,6 +131,19 @@ def _target_within(link: Path, root: Path) -> str | None:
     if ".git" in target.relative_to(root).parts:
         return None
     return Path(os.path.relpath(target, link.parent)).as_posix()
+
+
+def stamp(path: str | Path) -> object:
+    """Return a value that equals an earlier one only if a file or a folder's listing has not changed since."""
+    try:
+        status = os.stat(path)
+    except OSError:
+        return None
+    changed_ns = max(status.st_mtime_ns, status.st_ctime_ns)
+    settle_ns = _SETTLE_NS if status.st_ctime_ns % 10**9 else _COARSE_SETTLE_NS
+    if abs(time.time_ns() - changed_ns) < settle_ns:
+        return object()
+    return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
 
 
 def check_size(root: Path, files: Mapping[str, Path]) -> None:

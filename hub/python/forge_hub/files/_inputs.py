@@ -200,7 +200,7 @@ class Inputs:
         return unnamed | named, links
 
     def list_again(self) -> bool:
-        """Look at the local files again, and return whether they have changed since the last upload."""
+        """Look at the local files again, and return whether they may have changed since the last upload."""
         shared, self._links = self._list_shared()
         # Earlier calls may have saved their outputs into an input folder.
         self._shared = {path: source for path, source in shared.items() if self._workdir or not self.is_output(path)}
@@ -209,8 +209,8 @@ class Inputs:
 
     def _stamp(self) -> object:
         """Return a value that changes whenever one of the shared files does."""
-        files = {path: source.stat() for path, source in self._shared.items() if path not in self._links}
-        return self._links, {path: (each.st_ino, each.st_size, each.st_ctime_ns) for path, each in files.items()}
+        files = {path: source for path, source in self._shared.items() if path not in self._links}
+        return self._links, {path: _folder.stamp(source) for path, source in files.items()}
 
     def keep(self, transport: Transport, spec: Mapping[str, Any]) -> list[dict[str, Any]]:
         """Give all calls the shared inputs of earlier ones, in place of local files, and return their entries."""

@@ -220,6 +220,7 @@ class _Setup(NamedTuple):
 
     epoch: _imports.Epoch
     imported: set[str]
+    environment: Environment
     #: The fields of a spec that select a worker.
     fields: dict[str, Any]
     #: The source of the modules whose files may differ from what this process has imported.
@@ -301,17 +302,21 @@ class Sender:
             # Workers read modules from this disk later, maybe after an edit, so send every source as it was imported.
             sources = epoch.sources(imported, only_edited=False)
         else:
-            requirements = caller.packages or ()
-            environment = _environment.capture(
-                imported, pin=caller.pins_packages, requirements=requirements, loaded=epoch.sources_by_path
-            )
+            environment = self._capture(imported, epoch)
             # Workers import from uploaded copies of the current files, and not from this process's `sys.path`.
             context["path"] = []
             sources = epoch.sources(imported, only_edited=True)
         fields = self._upload_files(environment, context) | self._package_fields(environment)
         packed_sources = Pickler(Spool(), set()).pack(sources, "the source") if sources else None
-        self._last_setup = _Setup(epoch, imported, fields, packed_sources)
+        self._last_setup = _Setup(epoch, imported, environment, fields, packed_sources)
         return self._last_setup
+
+    def _capture(self, imported: set[str], epoch: _imports.Epoch) -> Environment:
+        caller = self._caller
+        requirements = caller.packages or ()
+        return _environment.capture(
+            imported, pin=caller.pins_packages, requirements=requirements, loaded=epoch.sources_by_path
+        )
 
     def _upload_files(self, environment: Environment, context: dict[str, Any]) -> dict[str, Any]:
         """Upload the project, the inputs and the context, and return the spec fields that refer to them."""
@@ -354,6 +359,7 @@ class Sender:
             "separator": os.sep,
             "has_volumes": bool(self._volumes()),
             "place": self._remote_cwd(),
+            "client_place": mirrored(os.getcwd()),
             "folders": client["folders"],
         }
 
@@ -500,18 +506,23 @@ class Sender:
             names |= record.imports
         return sorted({name.partition(".")[0] for name in names} & {"pandas", "sklearn"})
 
-    def read_files_again(self) -> None:
-        """Have the next calls get the project and the inputs as they are then. Only what has changed is uploaded."""
-        if self._caller.is_sandboxed:
-            self._last_setup = None
-            if self.inputs.list_again():
-                self._input_entries = None
+    def read_files_again(self, is_busy: bool) -> None:
+        """Have the next calls get the project and the inputs as they are now. Only what has changed is uploaded.
 
-    def read_inputs_again(self) -> None:
-        """Like `read_files_again`, but only if a named input has changed. Other changes would replace busy workers."""
-        if self._caller.is_sandboxed and not self.remote_workdir and self.inputs.list_again():
-            self._last_setup = None
+        If workers are busy, a new size of a file that is not sent does not replace them: a script that appends each
+        result to a file would otherwise get a new worker for every call.
+        """
+        if not self._caller.is_sandboxed:
+            return
+        if self.inputs.list_again():
             self._input_entries = None
+            self._last_setup = None
+        elif last := self._last_setup:
+            current = self._capture(last.imported, last.epoch)
+            if current != last.environment and not (
+                is_busy and current.without_sizes() == last.environment.without_sizes()
+            ):
+                self._last_setup = None
 
     def _forget_modules(self) -> None:
         self.transport.link.manifests.clear()

@@ -21,7 +21,7 @@ from ..errors import CallError, WorkerError, hints
 from ..jobs import _lacks
 from ..jobs._tasks import withheld_hints
 from ..project import _environment
-from . import _returned
+from . import _returned, _unsent
 from ._core import PythonCore, error_origins
 
 _WORKER_CAUSES = ("exit", "signal", "out_of_memory", "unpickling")
@@ -40,8 +40,7 @@ _EXCEPTION_FIXES = {
 _SANDBOX_FIXES = {
     "^FileNotFoundError": 'send files with `hub.options(inputs=...)`, or your folder with `workdir="."`',
     "Permission denied|Too many levels of symbolic links": (
-        "a file that was not sent, such as a large or Git-ignored one, cannot be opened; "
-        'send it with `hub.options(inputs=...)`, or your whole folder with `workdir="."`'
+        'a file that was not sent cannot be opened; send it with `hub.options(inputs=...)`, or use `workdir="."`'
     ),
     "CalledProcessError: ": 'a program cannot open files that were not sent; see `inputs=...` and `workdir="."`',
     "^OSError: .*Read-only file system": "the project and inputs are read-only; use `hub.options(outputs=...)`",
@@ -79,6 +78,8 @@ def raised(
 
 def _fixes_for(job: PythonCore, traceback: str) -> list[str]:
     """Return the hints for all exceptions in a traceback, since libraries often wrap the one that matters."""
+    if _unsent.PROBLEM in traceback:
+        return []
     exceptions = "\n".join(line for line in traceback.splitlines() if not line.startswith(" "))
     fixes = [fix for pattern, fix in _EXCEPTION_FIXES.items() if re.search(pattern, exceptions, re.MULTILINE)]
     fixes += map(_environment.fix_for_missing, _MISSING_MODULE.findall(exceptions)[-1:])

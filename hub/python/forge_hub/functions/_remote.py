@@ -34,11 +34,12 @@ from typing import TYPE_CHECKING, Any
 import cloudpickle
 
 if TYPE_CHECKING or __package__:
-    from . import _captions, _logging, _replica
+    from . import _captions, _logging, _replica, _unsent
 else:
     import forge_captions as _captions
     import forge_logging as _logging
     import forge_replica as _replica
+    import forge_unsent as _unsent
 
 __tracebackhide__ = True
 
@@ -343,6 +344,8 @@ def _adopt_context(work: str) -> None:
     else:
         # Calls may import the input files in this folder as modules.
         sys.path.append(_context["folder"])
+        places = {os.path.realpath(path): place for place, path in {**_context["mounted"], ".": work}.items()}
+        _unsent.watch(places, _context["client_place"])
     _prepend_import_path([_path_of(place) for place in _context["import_path"]])
     os.chdir(_context["cwd"])
     if "settings" in _context:
@@ -471,6 +474,13 @@ class Function:
         """Run one call. An item that is a list is emptied along the way, so that its memory is freed early."""
         if item is None:
             raise RuntimeError("this retry has only the calls that had failed; to repeat all, retry the original job")
+        _unsent.check_worker(self.job.work)
+        try:
+            return self._call(item)
+        finally:
+            _unsent.check_call()
+
+    def _call(self, item: Any) -> Any:
         function, args, kwargs = self._prepare(item)
         files = [] if type(item) is tuple else item.pop()
         if not files and not _context["outputs"]:
@@ -576,8 +586,6 @@ class Function:
                 os.mkdir(folder)
                 cleanup.callback(_try_to_remove, os.rmdir, folder)
         target = f"{_context['folder']}/{path}"
-        if os.access(target, os.R_OK) and _has_contents(target, parts):
-            return
         if os.path.lexists(target):
             _set_aside(cleanup, path)
         with open(os.open(target, os.O_WRONLY | os.O_CREAT, mode), "wb") as file:
@@ -593,17 +601,6 @@ def _set_aside(cleanup: contextlib.ExitStack, path: str) -> None:
     aside = f"{_context['work']}/.forge-{os.urandom(8).hex()}"
     os.rename(original, aside)
     cleanup.callback(os.rename, aside, original)
-
-
-def _has_contents(path: str, parts: list[Part]) -> bool:
-    """Return whether a file consists of exactly these parts."""
-    with open(path, "rb") as file:
-        for part in parts:
-            expected = io.BytesIO()
-            _write_part(part, expected)
-            if file.read(expected.tell()) != expected.getvalue():
-                return False
-        return not file.read(1)
 
 
 def _report_open_outputs(folder: str) -> None:

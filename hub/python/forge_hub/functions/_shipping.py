@@ -43,7 +43,7 @@ CONTEXT_PATH = ".forge/context.json"
 #: The modules of this package that run on workers, by their paths there.
 WORKER_MODULES = {
     f".forge/forge{name}": resources.files("forge_hub.functions").joinpath(name).read_bytes()
-    for name in ("_remote.py", "_replica.py", "_logging.py", "_captions.py")
+    for name in ("_remote.py", "_replica.py", "_logging.py", "_captions.py", "_unsent.py")
 }
 INLINE_BYTES_MAX = 8 << 10
 #: A piece of this size is a blob of its own, which later jobs need not upload again. Smaller ones share one.

@@ -5,29 +5,13 @@ from __future__ import annotations
 import functools
 import os
 import sys
-import time
 import warnings
 from dataclasses import dataclass, field
 
+from ..files._folder import stamp
 from ._imports import imports_within
 
 CACHED_FILES_MAX = 20_000
-#: A file this recent can change again without a new timestamp. Some file systems have only whole seconds.
-_SETTLE_NS = 30 * 10**6
-_COARSE_SETTLE_NS = 2 * 10**9
-
-
-def stamp(path: str) -> object:
-    """Return a value that equals an earlier one only if a file or a folder's listing has not changed since."""
-    try:
-        status = os.stat(path)
-    except OSError:
-        return None
-    changed_ns = max(status.st_mtime_ns, status.st_ctime_ns)
-    settle_ns = _SETTLE_NS if status.st_ctime_ns % 10**9 else _COARSE_SETTLE_NS
-    if abs(time.time_ns() - changed_ns) < settle_ns:
-        return object()
-    return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
 
 
 @dataclass

@@ -23,7 +23,8 @@ from typing import Any
 import cloudpickle
 
 from ..errors import InvalidRequestError, warn
-from ..files._private import IGNORE_FILE, SUSPICIOUS, InputFilter
+from ..files._folder import is_listable
+from ..files._private import GIT_IGNORE_FILE, IGNORE_FILE, SUSPICIOUS, InputFilter
 from . import _disk, _roots, _tree
 from ._disk import File, Watch
 from ._distributions import Distribution, applicable, installed, is_installed, name_of
@@ -40,6 +41,8 @@ SEARCHES_KEPT_MAX = 8
 #: Tells an agent not to install a package, even as a dependency of another.
 EXCLUDED_MARKER = "; sys_platform == 'never'"
 
+#: Why an entry of a package is not sent if it is a log, a link that leads out of the package, or unreadable.
+_NO_DATA = "not the package's data"
 _CODE = re.compile(r"\.(py|dylib|so(\.\d+)*)$")
 # The required dependencies of `forge_hub` itself, which is on no index. Its other imports are optional.
 _OWN_IMPORTS = (
@@ -183,7 +186,6 @@ class _Search:
         self._packages = {text for text in requirements if not self._is_satisfied(text)}
         #: The distributions whose versions the caller has chosen.
         self._chosen = {name_of(text) for text in self._packages if applicable(text)}
-        self._private = InputFilter()
         #: The files to ship, by their paths on a worker.
         self._files: dict[str, _tree.Node] = {}
         self._bytes = 0
@@ -202,10 +204,11 @@ class _Search:
             self.watch.add(folder)
         if root := _roots.main_root():
             self._add_project(root, is_main=True)
+            self._ship_script(root)
         for text in self._requirements:
             self._require_text(text)
         self.run(imported)
-        self._ship_trees()
+        self._list_projects()
         parents = sorted({place.rpartition("/")[0] for place in self._modules.values()})
         listed = [place for place in map(mirrored, search_path) if place in self._files or place in parents]
         import_path = list(dict.fromkeys([*listed, *parents, SITE_PACKAGES]))
@@ -245,15 +248,18 @@ class _Search:
     def _visit_local(self, name: str, location: str) -> None:
         folder = os.path.realpath(os.path.dirname(location))
         location = os.path.join(folder, os.path.basename(location))
-        if self._private.check_name(Path(location)) == IGNORE_FILE:
+        private = InputFilter(project=Path(folder))
+        if private.check_name(Path(location)) == IGNORE_FILE:
             return
+        for above in Path(location).parents:
+            self.watch.add(str(above / GIT_IGNORE_FILE))
+        self.watch.add(str(private.exclude_file))
         # An editable install can give a folder another name.
         is_renamed = os.path.basename(location).partition(".")[0] != name
         parent = SITE_PACKAGES if is_renamed else mirrored(folder)
         self._modules[location] = f"{parent}/{name}"
-        files = _module_files(name, location, self.watch, self._private)
-        code = {source: self._ship(name, f"{parent}/{path}", source) for path, source in files}
-        self._follow(code)
+        files = _module_files(name, location, self.watch, private)
+        self._follow({source: self._ship(name, f"{parent}/{path}", source) for path, source in files})
         if root := _roots.root_of(folder):
             self._add_project(root, is_main=not _roots.script() and Path.cwd().is_relative_to(root))
 
@@ -281,22 +287,25 @@ class _Search:
                 self._has_declarations = True
                 self._require_text(text)
 
-    def _ship_trees(self) -> None:
-        """Ship each project, and the data of the packages that are not part of one."""
+    def _ship_script(self, root: str) -> None:
+        """Ship the source of the script's functions, which debuggers and compilers such as Triton read."""
+        script = Path(os.path.realpath(_roots.script() or root))
+        if script.is_file() and not InputFilter(project=Path(root)).check(script, Path(root)):
+            self._ship(script.name, mirrored(str(script)), str(script))
+
+    def _list_projects(self) -> None:
+        """Add placeholders for the other files of each project, and of the packages that are not part of one."""
         folders = {root: mirrored(root) for root in sorted(self._roots)} | self._modules
-        for folder, place in folders.items():
-            is_whole = folder in self._roots or os.path.isfile(os.path.join(folder, "__init__.py"))
-            if is_whole and place not in self._files:
-                self._add_tree(folder, place, _tree.BYTES_MAX)
         # Calls can list the current folder even if it is no project, so that a glob does not come up empty.
         if not any(map(Path.cwd().is_relative_to, self._roots)) and _roots.may_be_root(Path.cwd()):
             self._roots.add(os.getcwd())
-            self._add_tree(os.getcwd(), mirrored(os.getcwd()), room=0)
-
-    def _add_tree(self, folder: str, place: str, room: int) -> None:
-        for path, node in _tree.read(Path(folder), self.watch, self._loaded, room).items():
-            self._files.setdefault(f"{place}/{path}".rstrip("/"), node)
-        self._files.setdefault(place, None)
+            folders[os.getcwd()] = mirrored(os.getcwd())
+        for folder, place in folders.items():
+            is_whole = folder in self._roots or os.path.isfile(os.path.join(folder, "__init__.py"))
+            if is_whole and place not in self._files:
+                for path, node in _tree.read(Path(folder), self.watch).items():
+                    self._files.setdefault(f"{place}/{path}".rstrip("/"), node)
+                self._files.setdefault(place, None)
 
     def _visit_installed(self, name: str, location: str) -> None:
         providers = self._installed.by_module.get(name, [])
@@ -373,7 +382,10 @@ class _Search:
             raise InvalidRequestError(
                 f"cannot send `{name}` ({source}): local modules exceed {BYTES_MAX >> 20} MiB or {FILES_MAX} files",
                 "modules_too_large",
-                ["publish the module as a wheel to the package index that the agents use, and install it from there"],
+                [
+                    f"list large data in a `{IGNORE_FILE}`, and name what calls read of it in `inputs`",
+                    "or publish the module as a wheel to the agents' package index, and install it from there",
+                ],
             )
         file = self.watch.read(source)
         if self._loaded.get(source, file.contents) != file.contents:
@@ -415,7 +427,7 @@ def _locations(name: str) -> list[str]:
 def _module_files(
     name: str, location: str, watch: Watch, private: InputFilter | None = None
 ) -> Iterator[tuple[str, str]]:
-    """Yield the relative and the absolute path of a top-level module's files: with `private`, only of its code."""
+    """Yield the relative and the absolute path of a top-level module's code and data, except what is `private`."""
     if not os.path.isdir(location):
         yield f"{name}.{os.path.basename(location).partition('.')[2] or 'py'}", location
         return
@@ -424,20 +436,30 @@ def _module_files(
     while pending:
         prefix, folder, has_data = pending.pop()
         watch.add(folder)
+        if private:
+            watch.add(os.path.join(folder, GIT_IGNORE_FILE))
         with os.scandir(folder) as listing:
             entries = {entry.name: entry for entry in listing if entry.name != "__pycache__"}
         if "pyvenv.cfg" in entries or "conda-meta" in entries:
             continue
-        has_data = not private and (has_data or "__init__.py" in entries)
+        has_data = has_data or "__init__.py" in entries
         for entry in entries.values():
             path = f"{prefix}/{entry.name}"
-            if not (has_data or (entry.name.isidentifier() if entry.is_dir() else _CODE.search(path))):
+            is_code = entry.name.isidentifier() if entry.is_dir() else bool(_CODE.search(path))
+            if not (has_data or is_code) or entry.name.startswith("."):
                 continue
+            reason = private and _why_withheld(Path(entry.path), Path(location), private)
             # A module such as `token.py` has been asked for, by importing its package.
-            reason = private.check(Path(entry.path), Path(location)) if private else None
-            if reason not in (None, SUSPICIOUS) or entry.name.startswith("."):
+            if reason and not (is_code and reason in (SUSPICIOUS, GIT_IGNORE_FILE, _NO_DATA)):
                 continue
             if entry.is_file():
                 yield path, entry.path
-            elif entry.is_dir():
-                pending.append((path, entry.path, has_data))
+            elif is_listable(Path(entry.path)):
+                pending.append((path, entry.path, has_data and not reason))
+
+
+def _why_withheld(path: Path, package: Path, private: InputFilter) -> str | None:
+    """Return why an entry of a local package does not travel as its data, if it does not."""
+    is_outside = path.is_symlink() and not (path.is_file() and path.resolve().is_relative_to(package.resolve()))
+    is_data = not (is_outside or _tree.LOG.fullmatch(path.name)) and os.access(path, os.R_OK)
+    return private.check(path, package) or (None if is_data else _NO_DATA)

@@ -7,7 +7,7 @@ import os
 import posixpath
 import re
 from collections.abc import Collection, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from ..errors import warn
@@ -72,6 +72,11 @@ class Environment:
             elif file is None:
                 entries.append({"path": path, "type": "folder"})
         return blobs, entries
+
+    def without_sizes(self) -> Environment:
+        """Return a copy that stays equal while files that are not sent only change their contents."""
+        files = {path: Placeholder(0) if isinstance(file, Placeholder) else file for path, file in self.files.items()}
+        return replace(self, files=files)
 
     def blobs(self, entries: list[dict[str, Any]]) -> dict[str, bytes]:
         """Return those of its blobs that a manifest uses, by digest."""

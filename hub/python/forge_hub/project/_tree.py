@@ -1,4 +1,4 @@
-"""Reads the folders that travel with calls unasked. What is not sent of them becomes a placeholder."""
+"""Lists a project for calls. Its files become placeholders, so that a glob finds them although they are not sent."""
 
 from __future__ import annotations
 
@@ -9,19 +9,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 from ..files import _folder
-from ..files._private import GIT_IGNORE_FILE, IGNORE_FILE, InputFilter
+from ..files._private import GENERATED, IGNORE_FILE, InputFilter, well_known
 from ..files._saving import parents
 from ._disk import File, Watch
 
-#: Limits for a project, apart from the code that calls import.
 ENTRIES_MAX = 10_000
-BYTES_MAX = 32 << 20
-FILE_BYTES_MAX = 1 << 20
-
-#: Logs, notebooks and the state of tools change all the time, and each change would replace the workers.
-_VOLATILE = "volatile"
-_LOG = re.compile(r".*\.(ipynb|log(\.\d+)?)|(nohup|slurm-.*)\.out")
-_PRIVATE_KEY = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY")
+#: Logs and notebooks are no package's data. They change all the time, and each new size would replace the workers.
+LOG = re.compile(r".*\.(ipynb|log(\.\d+)?)|(nohup|slurm-.*)\.out")
 
 
 class Placeholder(NamedTuple):
@@ -36,48 +30,39 @@ class Placeholder(NamedTuple):
 Node = File | Placeholder | None
 
 
-def read(root: Path, watch: Watch, loaded: dict[str, bytes], room: int = BYTES_MAX) -> dict[str, Node]:
-    """Return the entries below a root, which `watch` then depends on. Files are sent while there is `room`.
+class _Absence(InputFilter):
+    """Says only why an entry is not even listed, for which no file has to be read."""
 
-    `loaded` has the source of every module that this process has imported, which travels instead of later edits.
-    """
-    private = InputFilter(project=root)
-    real_root = root.resolve()
+    def check_name(self, path: Path, default: str | None = None) -> str | None:
+        # Each search for entry points would open the metadata of an editable install, which workers have elsewhere.
+        if os.path.isdir(path):
+            return GENERATED if path.suffix == ".egg-info" else super().check_name(path)
+        rule = self._rule_for(path, IGNORE_FILE)
+        return well_known(path) or (IGNORE_FILE if rule and not rule.is_negated else None)
+
+
+def read(root: Path, watch: Watch) -> dict[str, Node]:
+    """Return the entries below a root, which `watch` then depends on."""
+    private = _Absence()
     for folder in root.parents:
         watch.add(str(folder / IGNORE_FILE))
-        watch.add(str(folder / GIT_IGNORE_FILE))
-    watch.add(str(private.exclude_file))
 
     def check(path: Path) -> str | None:
-        if path.name in (IGNORE_FILE, GIT_IGNORE_FILE):
+        if path.name == IGNORE_FILE:
             watch.add(str(path))
-        real = Path(os.path.realpath(path)) if path.is_symlink() else path
-        if real != path and not real.is_relative_to(real_root):
-            return private.check(path, root) or "outside the project"
-        is_hidden = (real != path or path.parent == root) and str(real).startswith(f"{root}{os.sep}.")
-        is_volatile = is_hidden or _LOG.fullmatch(path.name)
-        return private.check(path, root, _VOLATILE if is_volatile else None)
+        return private.check(path, root)
 
     listing = _folder.walk(root, check, entries_max=ENTRIES_MAX, before_listing=lambda folder: watch.add(str(folder)))
     found: dict[str, Node] = {path: Placeholder(0, str(root / path)) for path in listing.unlisted}
-    sizes = {}
     for path, source in listing.files.items():
         found |= dict.fromkeys(parents(path))
-        if source.is_dir():
+        if os.path.isdir(source):
             found[path] = None
+        elif path.startswith(".") or LOG.fullmatch(source.name):
+            found[path] = Placeholder(0)
         else:
+            watch.add(str(source))
             # A file may have been deleted since it was listed.
             with contextlib.suppress(OSError):
-                sizes[path] = 0 if listing.withheld.get(path) == _VOLATILE else source.stat().st_size
-    # Small files come first, so that data does not crowd out configuration.
-    for path, size in sorted(sizes.items(), key=lambda item: item[1]):
-        local = str(listing.files[path])
-        found[path] = Placeholder(size)
-        if path in listing.withheld or room == 0:
-            continue
-        watch.add(local)
-        with contextlib.suppress(OSError):
-            if size <= min(room, FILE_BYTES_MAX) and not _PRIVATE_KEY.search((file := watch.read(local)).contents):
-                found[path] = File(loaded[local], file.is_executable) if local in loaded else file
-                room -= size
+                found[path] = Placeholder(source.stat().st_size)
     return found
