@@ -26,7 +26,7 @@ def read():
 IS_SENT = True
 
 warnings.simplefilter("error", forge_hub.ForgeWarning)
-hub = forge_hub.Client().options(packages=False, workdir=sys.argv[1] or None)
+hub = forge_hub.Client().options(packages=False, **{option: "." for option in sys.argv[1].split()})
 IS_SENT = bool(sys.argv[1])
 workers = []
 for change in sys.argv[2:]:
@@ -55,10 +55,10 @@ APPEND = "-- sh -c 'echo x >> ~/.cache/count; wc -l < ~/.cache/count'"
 
 
 @pytest.mark.parametrize("team", ["namespaces", "no-namespaces"], indirect=True)
-@pytest.mark.parametrize("workdir", ["", "."])
-def test_only_new_data_files_keep_a_worker(team, workdir, tmp_path):  # noqa: F811
+@pytest.mark.parametrize("option", ["", "inputs", "workdir"])
+def test_only_new_data_files_keep_a_worker(team, option, tmp_path):  # noqa: F811
     (tmp_path / "main.py").write_text(SCRIPT)
-    done = team.run([sys.executable, "main.py", workdir, *CHANGES], cwd=tmp_path)
+    done = team.run([sys.executable, "main.py", option, *CHANGES], cwd=tmp_path)
     assert (done.stdout.split(), done.stderr) == (list(CHANGES.values()), "")
 
 
@@ -96,7 +96,7 @@ def test_later_job_sees_nothing_that_calls_have_done_to_added_files(lab):
     Path("main.py").write_text(SCRIPT)
     changes = ["true", "echo good > a.csv", "call:sed -i s/good/bad/ a.csv", "true"]
     changes += ["call:mkdir out; touch out/old.csv", "mkdir out; touch out/new.csv"]
-    done = lab.run([sys.executable, "main.py", "", *changes])
+    done = lab.run([sys.executable, "main.py", "inputs", *changes])
     assert (done.stdout.split(), done.stderr) == (["new", "kept", "new", "new"], "")
 
 
