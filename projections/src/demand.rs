@@ -65,6 +65,22 @@ impl ConsentNeeded {
     }
 }
 
+/// Limits the shards of a built-in kind to the providers that their project permits.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug)]
+pub enum Providers {
+    /// Only the providers that this project has allowed.
+    AllowedBy(ProjectId),
+    /// All providers except those that this project has disallowed.
+    NotDisallowedBy(ProjectId),
+}
+
+impl Providers {
+    pub fn project(self) -> ProjectId {
+        let (Providers::AllowedBy(project) | Providers::NotDisallowedBy(project)) = self;
+        project
+    }
+}
+
 /// A job's requirements, raised to what the shards of one of its stages need.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug, Default)]
 pub struct Demand {
@@ -77,6 +93,10 @@ pub struct Demand {
     /// The permissions that the shards need if they are tasks, which run the client's own code. `None` for a built-in
     /// kind.
     pub consent: Option<ConsentNeeded>,
+    /// The providers that may compute the shards of a built-in kind. It is `None` if all may, so that such shards of
+    /// different projects share a requirement class.
+    #[serde(default)]
+    pub providers: Option<Providers>,
     /// The features that the agent's software must support: the version of the job's kind, and any options that its
     /// tasks use.
     pub features: Features,
@@ -155,9 +175,9 @@ impl Demand {
     /// Returns whether two demands have the same [requirement class](Demand::requirement_class), without allocating.
     pub fn has_requirement_class_of(&self, other: &Demand) -> bool {
         fn key(demand: &Demand) -> impl PartialEq {
-            let Demand { kind, required, sharing, excluded, consent, features } = demand;
+            let Demand { kind, required, sharing, excluded, consent, providers, features } = demand;
             let Requirements { cpu_class, gpu, regions, software, cpus: _, memory_bytes: _, disk_bytes: _ } = required;
-            (kind, sharing, excluded, consent, cpu_class, gpu, regions, software, features)
+            (kind, sharing, excluded, consent, providers, cpu_class, gpu, regions, software, features)
         }
         key(self) == key(other)
     }

@@ -155,12 +155,16 @@ pub async fn agents(
         admin(cluster, &format!("trust {name}"), trust.into()).await?;
         providers.push(provider);
     }
+    let stranger = ProviderCreated { name: "stranger".into() }.into();
+    let stranger = ProviderId::from_event(admin(cluster, "provider stranger", stranger).await?);
     let mut all = Vec::new();
     for (number, kind) in (1..).zip(&plan.agent_kinds) {
         let mut rng = SimRng::of(plan.seed, &format!("agent {number}"));
         let token_digest = Digest::of(format!("agent token {number}").as_bytes());
         let expires_at = Timestamp(START_MS + 86_400_000);
         let provider = *rng.pick(&providers);
+        // The project has not allowed the provider of the fifth agent, which therefore gets only jobs without files.
+        let provider = if number == 5 { stranger } else { provider };
         // Every other agent is an anchor, unless it is dishonest.
         let anchor = *kind != AgentKind::Dishonest && number % 2 == 0;
         let enrolment = EnrolmentCreated::single_use(provider, anchor, expires_at, token_digest);

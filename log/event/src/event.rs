@@ -225,7 +225,7 @@ events! { |e, index|
     QuotaSet Fact(OperateCluster) "quota.set" boxed { subject(e.project) project(Id(e.project)) }
     /// A project's administrator sets its retention period.
     ProjectRetentionSet Fact(SetPolicy) "project.retention_set" { subject(e.project) project(Id(e.project)) }
-    /// A project's administrator allows or forbids a provider's agents to run the project's own programs.
+    /// A project's administrator allows or forbids a provider's agents to have the project's programs and files.
     ProjectConsentSet Fact(SetPolicy) "project.consent_set" { subject(e.project) project(Id(e.project)) json(fields) }
     /// An operator deletes a project.
     ProjectDeleted Fact(OperateCluster) "project.deleted" { subject(e.project) project(Id(e.project)) }
@@ -489,6 +489,8 @@ events! { |e, index|
     PreemptionOrdered Decision "preemption.ordered" { job(e.job) hidden(false) }
     /// The agent's provider, or an operator, runs `forge agent retire`.
     AgentRetired Fact(ManageAgents) "agent.retired" { subject(e.agent) provider(OfAgent(e.agent)) json(fields) }
+    /// A project's administrator opens its built-in jobs to all providers, or closes them again.
+    ProjectOpened Fact(SetPolicy) "project.opened" { subject(e.project) project(Id(e.project)) json(fields) }
     /// A user runs `forge key approve`.
     KeyApproved Fact(SubmitJobs) "key.approved" { subject(e.key) project(OfKey(e.key)) json(fields) }
 }

@@ -68,13 +68,21 @@ pub struct ProjectRetentionSet {
     pub period: Option<DurationMs>,
 }
 
-/// Allows a provider's agents to run a project's own programs, or withdraws that consent. A withdrawal also applies to
-/// unfinished jobs.
+/// Allows a provider's agents to have a project's programs and files, or disallows them, so that they get none of the
+/// project's work. This also applies to unfinished jobs.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct ProjectConsentSet {
     pub project: ProjectId,
     pub provider: ProviderId,
     pub is_allowed: bool,
+}
+
+/// Sets whether a project's built-in jobs may take their input files to any provider that it has not disallowed. This
+/// also applies to unfinished jobs.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
+pub struct ProjectOpened {
+    pub project: ProjectId,
+    pub is_open: bool,
 }
 
 /// Allows a provider's agents to run a user's jobs in place, or withdraws that consent. Such a job runs in the user's

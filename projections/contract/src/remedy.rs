@@ -57,6 +57,8 @@ pub enum Remedy {
     ProvideSecret(String),
     ProvideVolume(String),
     AllowProvider(String, Option<String>),
+    /// Let the named project's built-in jobs take their files to any provider.
+    AllowAnyProvider(String),
     /// Start an agent or a pool with a longer time limit.
     LengthenAgents,
     /// Let the program save its state when it is interrupted.

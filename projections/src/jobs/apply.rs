@@ -408,6 +408,11 @@ impl Jobs {
         });
     }
 
+    /// Changes the providers that may compute a job of a built-in kind.
+    pub(crate) fn set_providers(&mut self, id: JobId, providers: Option<crate::demand::Providers>) {
+        self.change_demand(id, |demand| demand.providers = providers);
+    }
+
     pub(crate) fn set_evidence(&mut self, id: JobId, evidence: Digest) {
         self.job_mut(id).evidence = evidence;
     }

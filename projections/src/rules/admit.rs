@@ -66,6 +66,7 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
         }
         Event::ProjectRetentionSet(e) => world.tenants.admit(fact).and_then(|()| deletion::check_period(e.period)),
         Event::ProjectConsentSet(e) => super::consent::admit(world, by, e),
+        Event::ProjectOpened(e) => world.tenants.require_access(by, e.project).map(drop),
         Event::UserConsentSet(e) => {
             require_self(world, by, Some(e.user))?;
             world.agents.require_provider(e.provider)

@@ -76,6 +76,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         Event::BlobDeleted(e) => world.tenants.blobs_mut().delete_upload(e.project, e.digest),
         Event::JobDeleted(e) => super::deletion::job_deleted(world, e),
         Event::ProjectConsentSet(e) => super::consent::set(world, e),
+        Event::ProjectOpened(e) => super::consent::set_open(world, e),
         Event::UserConsentSet(e) => super::consent::set_of_user(world, e),
         Event::ProjectDeleted(e) => {
             world.scheduler.fleet_mut().forget_project(e.project);

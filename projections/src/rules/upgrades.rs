@@ -62,6 +62,11 @@ impl World {
 /// Makes the changes to the previous format's state that `#[serde(default)]` cannot express. Every node and every
 /// auditor runs this separately, so it must depend on nothing but the state.
 fn migrate(world: &mut World, format: u8) {
+    for project in alloc::vec::Vec::from_iter(world.tenants.project_ids()) {
+        for provider in alloc::vec::Vec::from_iter(world.scheduler.fleet().allowed_providers(project)) {
+            world.scheduler.fleet_mut().name_provider(provider, |id| &world.agents[id].capabilities);
+        }
+    }
     world.cluster.versions_mut().advance(format, EventIndex(world.head.events), world.at);
     super::base::served_keys::infer_starters(world);
 }

@@ -30,6 +30,10 @@ pub struct AgentClass {
     /// The user whom the agents name as their owner, if that user has confirmed it.
     #[serde(default)]
     pub owner: Option<UserId>,
+    /// The agents' provider, if some project has allowed or disallowed it. The agents of all other providers can share
+    /// classes, because no project tells them apart.
+    #[serde(default)]
+    pub named_provider: Option<ProviderId>,
 }
 
 impl AgentClass {
@@ -48,7 +52,19 @@ impl AgentClass {
         // providers.
         let commands = if commands.projects.is_empty() { None } else { Some((provider, commands)) };
         let only_verifies = features.as_ref().is_some_and(|features| features.contains(Features::VERIFY_ONLY));
-        AgentClass { cpu_class, gpu, region, software, kinds, memory_log2, commands, features, only_verifies, owner }
+        AgentClass {
+            cpu_class,
+            gpu,
+            region,
+            software,
+            kinds,
+            memory_log2,
+            commands,
+            features,
+            only_verifies,
+            owner,
+            named_provider: Some(provider),
+        }
     }
 
     /// Returns a copy of this class whose GPUs are reduced to `permille` thousandths of a GPU. Even with 0, the copy

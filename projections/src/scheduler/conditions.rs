@@ -51,9 +51,13 @@ impl Fleet {
     /// mostly left out, such as a single CPU, or a kind or a feature that every known class accepts.
     pub(crate) fn conditions_of(
         &self,
-        Demand { kind, required: all, consent, excluded, features, .. }: &Demand,
+        Demand { kind, required: all, consent, providers, excluded, features, .. }: &Demand,
     ) -> Vec<Condition> {
         let mut conditions = Vec::new();
+        if providers.is_some() {
+            let test = Test::Lacks(Refusal::Project);
+            conditions.push(Condition { name: "allowed by the project".into(), code: Mismatch::ProjectConsent, test });
+        }
         if let Some(needed) = consent {
             let mut add = |name: &str, code, refusal| {
                 conditions.push(Condition { name: name.into(), code, test: Test::Lacks(refusal) });

@@ -1,4 +1,5 @@
-//! Consent: a task runs a project's own program, so both the agent's owner and the project have to agree.
+//! Consent: a task runs a project's own program, so both the agent's owner and the project have to agree. A shard
+//! of a built-in kind runs our code, so it needs only the project's consent, and only if its job has input files.
 //!
 //! The owner's side is part of the agent's class. The project's side is looked up in every search, so that a change
 //! applies to unfinished jobs at once.
@@ -11,7 +12,7 @@
 
 use super::{AgentClass, Fleet, Scheduler};
 use crate::cluster::Deadline;
-use crate::demand::Demand;
+use crate::demand::{Demand, Providers};
 use crate::jobs::Jobs;
 use crate::judge::AGREEMENTS_MIN;
 use alloc::collections::BTreeSet;
@@ -60,15 +61,49 @@ pub struct Outvoted {
 }
 
 impl Fleet {
-    /// Returns the providers that a project has allowed to run its tasks, in ascending order.
+    /// Returns the providers that a project has allowed to have its programs and files, in ascending order.
     pub fn allowed_providers(&self, project: ProjectId) -> impl Iterator<Item = ProviderId> {
         self.allowed_providers.of(project).copied()
     }
 
+    /// Returns the providers that get no work from a project, in ascending order.
+    pub fn disallowed_providers(&self, project: ProjectId) -> impl Iterator<Item = ProviderId> {
+        self.disallowed_providers.of(project).copied()
+    }
+
+    /// Returns whether a project's built-in jobs may take their files to providers that it has not allowed.
+    pub fn is_open(&self, project: ProjectId) -> bool {
+        self.open_projects.contains(&project)
+    }
+
+    /// Returns the providers that may compute a project's job of a built-in kind, or `None` if all may.
+    pub(crate) fn providers_for(&self, project: ProjectId, has_files: bool) -> Option<Providers> {
+        if has_files && !self.is_open(project) {
+            Some(Providers::AllowedBy(project))
+        } else {
+            self.disallowed_providers(project).next().map(|_| Providers::NotDisallowedBy(project))
+        }
+    }
+
+    /// Returns whether `providers` include one that projects have named, or else all those that none has named.
+    fn includes(&self, providers: Providers, named: Option<ProviderId>) -> bool {
+        match providers {
+            Providers::AllowedBy(project) => named.is_some_and(|id| self.allowed_providers.contains(&(project, id))),
+            Providers::NotDisallowedBy(project) => {
+                named.is_none_or(|id| !self.disallowed_providers.contains(&(project, id)))
+            }
+        }
+    }
+
     /// Returns the first reason why an agent may not run shards with this demand, going by its current or last session.
     pub fn refusal(&self, id: AgentId, demand: &Demand) -> Option<Refusal> {
-        // A demand that needs no consent is never refused.
-        demand.consent.as_ref()?;
+        if demand.consent.is_none() {
+            return if self.includes(demand.providers?, Some(self[id].provider)) {
+                None
+            } else {
+                Some(Refusal::Project)
+            };
+        }
         // An agent that has never connected has no class, and so its owner has allowed nothing yet.
         let Some(class) = self.class_of(id) else { return Some(Refusal::Owner) };
         // If both sides consent, the agent's own record can still rule it out.
@@ -82,6 +117,9 @@ impl Fleet {
     /// Returns the first permission that agents of a class lack in order to run tasks with this demand, or `None` if
     /// they have all of them.
     pub(super) fn class_refusal(&self, class: &AgentClass, demand: &Demand) -> Option<Refusal> {
+        if demand.providers.is_some_and(|providers| !self.includes(providers, class.named_provider)) {
+            return Some(Refusal::Project);
+        }
         let needed = demand.consent.as_ref()?;
         // An owner can restrict an agent to verified tasks.
         if class.only_verifies && !demand.features.contains(Features::VERIFY) {
@@ -133,10 +171,17 @@ impl Fleet {
 
     pub(crate) fn set_consent(&mut self, e: &ProjectConsentSet) {
         self.allowed_providers.set_member((e.project, e.provider), e.is_allowed);
+        self.disallowed_providers.set_member((e.project, e.provider), !e.is_allowed);
+    }
+
+    pub(crate) fn set_open(&mut self, project: ProjectId, is_open: bool) {
+        self.open_projects.set_member(project, is_open);
     }
 
     pub(crate) fn forget_project(&mut self, project: ProjectId) {
         self.allowed_providers.take_of(project);
+        self.disallowed_providers.take_of(project);
+        self.open_projects.remove(&project);
         self.outvoted.take_of(project);
     }
 

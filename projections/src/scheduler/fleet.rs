@@ -82,8 +82,17 @@ pub struct Fleet {
     ready_counts: Vec<u32>,
     /// Disconnected agents that still hold leases.
     in_grace: CowSet<AgentId>,
-    /// The providers that each project allows to run its tasks.
+    /// The providers that each project allows to have its programs and files.
     pub(super) allowed_providers: CowSet<(ProjectId, ProviderId)>,
+    /// The providers that get no work at all from each project.
+    #[serde(default)]
+    pub(super) disallowed_providers: CowSet<(ProjectId, ProviderId)>,
+    /// The providers that any project has ever allowed or disallowed.
+    #[serde(default)]
+    pub(super) named_providers: CowSet<ProviderId>,
+    /// The projects whose built-in jobs may take their files to any provider that is not disallowed.
+    #[serde(default)]
+    pub(super) open_projects: CowSet<ProjectId>,
     #[serde(default)]
     pub(super) outvoted: CowMap<(ProjectId, AgentId), Outvoted>,
     /// The providers that each user allows to run their jobs in place.
@@ -95,7 +104,8 @@ pub struct Fleet {
 }
 
 impl_root!(Fleet {
-    agents, provider_classes, ready, in_grace, allowed_providers, outvoted, trusted_providers, in_place_users;
+    agents, provider_classes, ready, in_grace, allowed_providers, disallowed_providers, named_providers, open_projects,
+    outvoted, trusted_providers, in_place_users;
     classes, ready_counts
 });
 
@@ -141,7 +151,8 @@ impl Fleet {
 
     /// Returns whether [`Fleet::meets`] holds for any agent.
     pub fn any_meets(&self, demand: &Demand) -> bool {
-        let depends_only_on_class = demand.resources() == Resources::one_cpu(0) && demand.consent.is_none();
+        let depends_only_on_class =
+            demand.resources() == Resources::one_cpu(0) && demand.consent.is_none() && demand.providers.is_none();
         self.classes().any(|class| class.meets(demand) && self.class_refusal(class, demand).is_none())
             && (depends_only_on_class || self.agents.keys().any(|id| self.meets(*id, demand)))
     }
@@ -329,7 +340,7 @@ impl Fleet {
     /// [`PROVIDER_CLASSES_MAX`] classes, or distinct sets of capabilities.
     pub(crate) fn admit_class(&self, e: &AgentJoined) -> Admitted {
         let FleetAgent { provider, class: old_class, registered_owner, .. } = &self[e.agent];
-        let new_class = AgentClass::of(&e.capabilities, *provider, *registered_owner);
+        let new_class = self.class_for(&e.capabilities, *provider, *registered_owner);
         // The agent's old class no longer counts if the agent was its only member.
         let remaining_classes = self
             .provider_classes
@@ -345,6 +356,29 @@ impl Fleet {
         })
     }
 
+    /// Returns the class of an agent, which has its provider only if some project has allowed or disallowed that.
+    fn class_for(&self, capabilities: &Capabilities, provider: ProviderId, owner: Option<UserId>) -> AgentClass {
+        let named_provider = self.named_providers.contains(&provider).then_some(provider);
+        AgentClass { named_provider, ..AgentClass::of(capabilities, provider, owner) }
+    }
+
+    /// Moves a provider's agents into classes of their own, unless they have those already. `capabilities` returns
+    /// those of an agent's last session.
+    pub(crate) fn name_provider<'a>(
+        &mut self,
+        provider: ProviderId,
+        capabilities: impl Fn(AgentId) -> &'a Capabilities,
+    ) {
+        if self.named_providers.contains(&provider) {
+            return;
+        }
+        self.named_providers.insert(provider);
+        let agents = self.agents.iter().filter(|(_, agent)| agent.provider == provider && agent.class.is_some());
+        for id in Vec::from_iter(agents.map(|(id, _)| *id)) {
+            self.enter_class(id, capabilities(id));
+        }
+    }
+
     /// Takes an agent out of the class of its last session.
     fn leave_class(&mut self, id: AgentId) {
         let FleetAgent { provider, class: Some(class), .. } = self[id] else { return };
@@ -358,7 +392,7 @@ impl Fleet {
 
     fn enter_class(&mut self, id: AgentId, capabilities: &Capabilities) {
         let FleetAgent { provider, registered_owner, .. } = self[id];
-        let class = self.classes.acquire(AgentClass::of(capabilities, provider, registered_owner));
+        let class = self.classes.acquire(self.class_for(capabilities, provider, registered_owner));
         // `ready_counts` is indexed by class number, and this class may be new.
         self.ready_counts.resize(self.classes.len() as usize, 0);
         self.leave_class(id);

@@ -7,7 +7,7 @@ use super::World;
 use crate::adapter::{Adapter, Adapters, Consent, Reducer};
 use crate::agents::AgentState;
 use crate::cluster::Invite;
-use crate::demand::{ConsentNeeded, Demand};
+use crate::demand::{ConsentNeeded, Demand, Providers};
 use crate::jobs::{BoundStage, Job};
 use crate::rejection::Rejection;
 use crate::scheduler::TimingProfileKey;
@@ -20,6 +20,9 @@ use forge_event::{
     AgentId, Checks, CommandConsent, Credits, Digest, Event, EventIndex, Features, JobId, JobSubmitted, LeaseId,
     ProjectId, ProjectRef, ProviderId, ProviderRef, ShardIndex,
 };
+
+/// The last cluster format in which a built-in job could take its files to any provider.
+const LAST_FORMAT_WITHOUT_CONSENT: u8 = 4;
 
 /// The memory that all projects use for accumulators, the running aggregates of their jobs' results.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -199,7 +202,10 @@ impl World {
             volumes,
             in_place,
         });
-        let mut demand = Demand { consent, ..Demand::of_job(job) };
+        let has_files = !job.inputs.is_empty();
+        let providers =
+            if consent.is_some() { None } else { self.scheduler.fleet().providers_for(job.project, has_files) };
+        let mut demand = Demand { consent, providers, ..Demand::of_job(job) };
         if let Some(tasks) = adapter.tasks() {
             demand.features.extend(tasks.options_used(&job.spec));
             if job.asks_for_verification() {
@@ -207,6 +213,18 @@ impl World {
             }
         }
         demand
+    }
+
+    /// Returns the providers that may compute a job of a built-in kind, or `None` if all may.
+    pub(crate) fn providers_of(&self, id: JobId) -> Option<Providers> {
+        let submitted = &self.jobs[id].submitted;
+        // A job from before projects had to allow the providers of built-in jobs may finish where it has started.
+        let is_exempt = self
+            .cluster
+            .versions()
+            .previous()
+            .is_some_and(|previous| previous.format <= LAST_FORMAT_WITHOUT_CONSENT && id.0 <= previous.last.0);
+        self.scheduler.fleet().providers_for(submitted.project, !submitted.inputs.is_empty() && !is_exempt)
     }
 
     /// Returns the connected agents that meet a demand.
@@ -217,7 +235,8 @@ impl World {
     /// Returns what the plan of a job's next stage may depend on.
     pub fn plan_hints(&self, job: &forge_event::JobSubmitted) -> crate::adapter::PlanHints {
         let mut hints = crate::adapter::PlanHints { shard_cells: job.shard_cells, ..Default::default() };
-        for id in self.agents_for(&Demand::of_job(job)) {
+        let providers = self.scheduler.fleet().providers_for(job.project, !job.inputs.is_empty());
+        for id in self.agents_for(&Demand { providers, ..Demand::of_job(job) }) {
             let cpus = self.agents[id].session.map_or(0, |session| session.cpus);
             hints.cpus = hints.cpus.saturating_add(cpus);
             hints.has_gpus |= self.scheduler.fleet().class_of(id).is_some_and(|class| class.uses_gpus());

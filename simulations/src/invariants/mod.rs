@@ -23,6 +23,7 @@ mod every_job_ends;
 mod failures_are_corroborated;
 mod files_match_blobs;
 mod files_read_back;
+mod files_stay_with_allowed_providers;
 mod gpus_not_overcommitted;
 mod groups_have_one_owner;
 mod hub_trouble_costs_nothing;
@@ -198,6 +199,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(replicas_agree::ReplicasAgree),
         Box::new(batch_is_reproducible::BatchIsReproducible),
         Box::new(decisive_results_are_confirmed::DecisiveResultsAreConfirmed::default()),
+        Box::new(files_stay_with_allowed_providers::FilesStayWithAllowedProviders::default()),
         Box::new(quarantined_results_are_confirmed::QuarantinedResultsAreConfirmed::default()),
         Box::new(answers_name_their_question::AnswersNameTheirQuestion::default()),
         Box::new(receipts_never_change::ReceiptsNeverChange::default()),

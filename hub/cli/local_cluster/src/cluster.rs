@@ -376,7 +376,8 @@ impl LocalCluster {
         let directory = self.new_directory("agent");
         let agent = forge_agent::Fleet::default().enrol(&token, &directory).await?.agent.to_string();
         let cpus = options.cpus.to_string();
-        let project = if options.runs_commands { Some(self.default_project().await?) } else { None };
+        let project = self.default_project().await?;
+        self.client()?.allow_provider(&project, &provider).await?;
         // Agents are shown by their host names, which would all be the same.
         let numbered_host = format!("machine{}", self.agents.len() + 1);
         let mut arguments = vec!["agent", "run", "--cpus", &cpus];
@@ -384,9 +385,8 @@ impl LocalCluster {
             Some(AgentIdentity { host, region, .. }) => arguments.extend(["--hostname", host, "--region", region]),
             None => arguments.extend(["--hostname", &numbered_host]),
         }
-        if let Some(project) = &project {
-            self.client()?.allow_provider(project, &provider).await?;
-            arguments.extend(["--allow-project", project, "--allow-network", "--sandbox=auto"]);
+        if options.runs_commands {
+            arguments.extend(["--allow-project", &project, "--allow-network", "--sandbox=auto"]);
         }
         arguments.extend(["--data", utf8(&directory)?]);
         if options.is_dishonest {

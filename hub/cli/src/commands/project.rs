@@ -40,15 +40,15 @@ pub enum Verb {
         #[arg(long)]
         weight: Option<u16>,
     },
-    /// Change a project's name, fair share, quota or retention, or which providers may run its programs
+    /// Change a project's name, fair share, quota or retention, or which providers may run its jobs
     #[command(after_help = "Examples:
   forge project set ocean --weight 300
   forge project set ocean --shards 200 --reserved-credits none
   forge project set ocean --retention 30d
   forge project set ocean --allow-provider acme
 
-An allowed provider can read the project's programs and inputs, and their results are verified only
-with --verify. Each agent's owner has to agree too, with `forge agent run --allow-project PROJECT`.")]
+An allowed provider can read the project's programs and input files. To run programs, each agent's
+owner has to agree too, with `forge agent run --allow-project PROJECT`.")]
     Set {
         /// Project ID or name
         id: String,
@@ -93,12 +93,15 @@ pub struct Changes {
     /// needs --yes for less than a day.
     #[arg(long, value_name = "DURATION")]
     retention: Option<String>,
-    /// Let this provider's agents run the project's programs; an ID, or a name if your key can list providers
+    /// Let this provider's agents have the project's programs and files; an ID, or a name if your key can list providers
     #[arg(long, value_name = "PROVIDER")]
     allow_provider: Option<String>,
-    /// Stop this provider's agents from running the project's programs; their tasks are requeued
+    /// Stop this provider's agents from running any of the project's jobs; their work is requeued
     #[arg(long, value_name = "PROVIDER")]
     disallow_provider: Option<String>,
+    /// Let any provider that is not disallowed have the files of built-in jobs; `--any-provider=false` undoes this
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    any_provider: Option<bool>,
     #[command(flatten)]
     quota: QuotaChanges,
 }
@@ -183,6 +186,8 @@ const PROJECT: &[Column<Project>] = &[
         format!("{} / {}", bytes(project.accumulators.charged_bytes), bytes(project.accumulators.budget_bytes))
     }),
     field!("PROVIDERS", allowed_provider_names),
+    wide_if(field!("DISALLOWED", disallowed_providers), |project| project.disallowed_providers.is_empty()),
+    wide_if(field!("ANY PROVIDER", any_provider), |project| !project.any_provider),
     wide(column("MEMORY USED", |project| bytes(project.accumulators.used_bytes))),
 ];
 
@@ -263,7 +268,8 @@ async fn set(session: &Session, project: &str, changes: Changes) -> CommandResul
     if changes == Changes::default() {
         return Err(Failure::usage("nothing to change").with_fix("`forge project set --help` lists the options"));
     }
-    let Changes { name, weight, unlimited, retention, allow_provider, disallow_provider, quota } = changes;
+    let Changes { name, weight, unlimited, retention, allow_provider, disallow_provider, any_provider, quota } =
+        changes;
     let id = ids::PROJECT.find(&session.client, project).await?;
     // Retention comes first because it asks for confirmation, and a refusal should leave everything unchanged.
     if retention.is_some() {
@@ -280,6 +286,10 @@ async fn set(session: &Session, project: &str, changes: Changes) -> CommandResul
         let Some(provider) = provider else { continue };
         let path = format!("/v1/projects/{id}/providers/{}", encode(&provider));
         session.print(Request { method, ..Request::get(path) }, PROJECT).await?;
+    }
+    if let Some(is_open) = any_provider {
+        let method = if is_open { Method::PUT } else { Method::DELETE };
+        session.print(Request { method, ..Request::get(format!("/v1/projects/{id}/any-provider")) }, PROJECT).await?;
     }
     Ok(0)
 }

@@ -284,8 +284,10 @@ fn shards(job: &Job) -> String {
     if progress.failed_attempts > 0 {
         text += &format!(", {}", counted(progress.failed_attempts, "failed attempt"));
     }
-    if let Some(providers @ 2..) = job.result.as_ref().and_then(|result| result.providers) {
-        text += &format!(", across {providers} providers");
+    match job.result.as_ref().and_then(|result| result.providers) {
+        Some(1) => text += ", within one provider",
+        Some(providers @ 2..) => text += &format!(", across {providers} providers"),
+        _ => {}
     }
     text
 }

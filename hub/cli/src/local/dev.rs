@@ -284,8 +284,8 @@ async fn start_agents(
             config.only_verifies = true;
             config.memory_bytes = config.memory_bytes.max(VERIFIER_MEMORY_BYTES_MIN);
         }
+        client.allow_provider(project, &Stored::load(&config.data)?.provider.to_string()).await?;
         if runs_tasks || config.only_verifies {
-            client.allow_provider(project, &Stored::load(&config.data)?.provider.to_string()).await?;
             let projects = vec![project.into()];
             config.secrets = Secrets::read(&options.secret, &projects, &mut policy).map_err(anyhow::Error::msg)?;
             config.volumes = Volumes::read(&options.volume, &projects, &policy).map_err(anyhow::Error::msg)?;

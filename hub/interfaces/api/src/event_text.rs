@@ -237,11 +237,13 @@ fn details_from_fields(event: Event) -> Option<String> {
             format!("Blobs protected from deletion for a new job: {}", digests.len())
         }
         Event::ProjectConsentSet(ProjectConsentSet { provider, is_allowed: true, .. }) => {
-            format!("Provider {provider} allowed to run commands")
+            format!("Provider {provider} allowed")
         }
         Event::ProjectConsentSet(ProjectConsentSet { provider, .. }) => {
-            format!("Provider {provider} no longer allowed to run commands")
+            format!("Provider {provider} disallowed")
         }
+        Event::ProjectOpened(e) if e.is_open => "Built-in jobs opened to any provider".into(),
+        Event::ProjectOpened(_) => "Built-in jobs with files limited to the allowed providers".into(),
         Event::ProjectCreated(ProjectCreated { name, .. }) => format!("Project “{name}” created"),
         Event::UserChanged(UserChanged { user, name, role }) => {
             let changes =

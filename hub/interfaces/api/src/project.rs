@@ -92,10 +92,16 @@ pub struct Project {
     pub available: String,
     pub escrow: String,
     pub accumulators: AccumulatorMemory,
-    /// IDs of the providers whose agents may run the project's commands.
+    /// IDs of the providers whose agents may have the project's programs and files.
     pub allowed_providers: Vec<String>,
     /// The names of the providers in `allowed_providers`, in the same order.
     pub allowed_provider_names: Vec<String>,
+    /// IDs of the providers whose agents get none of the project's work.
+    #[serde(default)]
+    pub disallowed_providers: Vec<String>,
+    /// Whether the project's built-in jobs may take their files to any provider that is not disallowed.
+    #[serde(default)]
+    pub any_provider: bool,
 }
 
 forge_event::named! {

@@ -25,6 +25,8 @@ pub fn project(id: ProjectId, project: &ProjectRecord, world: &World, used_bytes
         escrow: world.ledger.escrow(id).to_string(),
         allowed_providers: providers().map(|id| id.to_string()).collect(),
         allowed_provider_names: providers().filter_map(|id| Some(world.agents.provider(id)?.name.clone())).collect(),
+        disallowed_providers: world.scheduler.fleet().disallowed_providers(id).map(|id| id.to_string()).collect(),
+        any_provider: world.scheduler.fleet().is_open(id),
         accumulators: AccumulatorMemory {
             used_bytes,
             charged_bytes: world.jobs.load(id).accumulator_bytes,

@@ -103,6 +103,9 @@ fn log_node_event(index: EventIndex, event: &Event, key: &RequestingKey) {
         Event::ProjectConsentSet(e) => {
             line!(info, index, "project allowed or disallowed a provider to run its programs", project = %e.project, provider = %e.provider, allowed = e.is_allowed, key);
         }
+        Event::ProjectOpened(e) => {
+            line!(info, index, "project opened or closed its built-in jobs to any provider", project = %e.project, open = e.is_open, key);
+        }
         Event::ProjectDeleted(e) => {
             line!(info, index, "project deleted", project = %e.project, credits = %e.balance, key)
         }

@@ -470,6 +470,7 @@ pub fn events() -> Vec<Event> {
         forge_event::SchedulingChanged { preempt_after: Some(DurationMs(600_000)) }.into(),
         forge_event::PreemptionOrdered { job, agent, shard: 17, attempt: 1, for_job: JobId(1900), for_shard: 3 }.into(),
         forge_event::AgentRetired { agent }.into(),
+        forge_event::ProjectOpened { project: ProjectId(3), is_open: true }.into(),
         forge_event::KeyApproved { key: KeyId(9) }.into(),
         forge_event::LineageRecorded {
             job,

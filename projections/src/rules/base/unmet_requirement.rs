@@ -9,7 +9,7 @@
 //! starts agents on demand.
 
 use crate::demand::ConsentNeeded;
-use crate::demand::{Demand, size};
+use crate::demand::{Demand, Providers, size};
 use crate::jobs::{Job, Stage};
 use crate::rejection::{Admitted, Rejection};
 use crate::remedy::Remedy;
@@ -55,6 +55,9 @@ impl UnmetRequirement {
         let condition = conditions.get(passed_max)?;
         Some(match &condition.test {
             // The condition is that this refusal does not apply, so the agents lack some consent.
+            Test::Lacks(_) if let Some(providers) = demand.providers => {
+                not_permitted(world, providers, &closest_agents)
+            }
             Test::Lacks(refusal) => refused(world, *refusal, demand.consent.as_ref()?, &closest_agents),
             // The condition is a requirement, and `part` is a demand that consists of that alone.
             Test::Meets(part) => {
@@ -69,10 +72,19 @@ impl UnmetRequirement {
                     None => Remedy::AddAgent(condition.name.clone(), part.kind.clone(), part.required.clone().into()),
                 };
                 let requirement = Some(format!("{}{available}", condition.name));
-                UnmetRequirement { detail: detail + &available, remedies: vec![remedy], requirement }
+                let remedies = [remedy].into_iter().chain(provider_to_allow(world, demand, &passed_counts)).collect();
+                UnmetRequirement { detail: detail + &available, remedies, requirement }
             }
         })
     }
+}
+
+/// Returns the remedy of allowing a provider, if one of these agents lacks only that in order to run a built-in job.
+fn provider_to_allow(world: &World, demand: &Demand, agents: &[(AgentId, usize)]) -> Option<Remedy> {
+    let name = world.tenants.project(demand.providers?.project())?.name.clone();
+    let unrestricted = Demand { providers: None, ..demand.clone() };
+    let (agent, _) = agents.iter().find(|(id, _)| world.scheduler.fleet().meets(*id, &unrestricted))?;
+    Some(Remedy::AllowProvider(name, providers_of(world, &[*agent]).0))
 }
 
 /// Returns the secrets or volumes that are `missing` on the agent that lacks the fewest.
@@ -94,6 +106,31 @@ fn offered_volumes(world: &World, agents: &[AgentId], needed: &ConsentNeeded) ->
         }
     }
     Vec::from_iter(names.into_iter().take(VOLUMES_LISTED_MAX)).join(", ")
+}
+
+/// Returns the name of the first provider of these agents, and a list of the first few.
+fn providers_of(world: &World, agents: &[AgentId]) -> (Option<String>, String) {
+    let providers: BTreeSet<ProviderId> = agents.iter().map(|id| world.agents[*id].provider).collect();
+    let names = providers.iter().filter_map(|id| Some(world.agents.provider(*id)?.name.clone()));
+    let listed = Vec::from_iter(names.take(PROVIDERS_LISTED_MAX));
+    let more = if providers.len() > listed.len() { ", …" } else { "" };
+    (listed.first().cloned(), listed.join(", ") + more)
+}
+
+/// Describes why the providers of these `agents` may not compute a job of a built-in kind.
+fn not_permitted(world: &World, providers: Providers, agents: &[AgentId]) -> UnmetRequirement {
+    let name = world.tenants.project(providers.project()).map(|project| project.name.clone()).unwrap_or_default();
+    let (first, listed) = providers_of(world, agents);
+    let listed = if agents.is_empty() { listed } else { format!(" ({listed})") };
+    let mut remedies = vec![Remedy::AllowProvider(name.clone(), first)];
+    let detail = match providers {
+        Providers::AllowedBy(_) => {
+            remedies.push(Remedy::AllowAnyProvider(name.clone()));
+            format!("the job has input files, and project `{name}` has not allowed the provider of any agent{listed}")
+        }
+        Providers::NotDisallowedBy(_) => format!("project `{name}` has disallowed the provider of every agent{listed}"),
+    };
+    UnmetRequirement { detail, remedies, requirement: None }
 }
 
 /// Describes the permission that is missing for the job to run on `closest`, the agents that come closest to
@@ -118,18 +155,10 @@ fn refused(world: &World, refusal: Refusal, needed: &ConsentNeeded, closest: &[A
             (detail, remedies)
         }
         Refusal::Project => {
-            let providers: BTreeSet<ProviderId> = closest.iter().map(|id| world.agents[*id].provider).collect();
-            let listed: Vec<String> = providers
-                .iter()
-                .take(PROVIDERS_LISTED_MAX)
-                .filter_map(|id| Some(world.agents.provider(*id)?.name.clone()))
-                .collect();
-            let more = if providers.len() > listed.len() { ", …" } else { "" };
-            let detail = format!(
-                "project `{name}` has not allowed any provider whose agents accept its commands ({}{more})",
-                listed.join(", ")
-            );
-            (detail, vec![Remedy::AllowProvider(name.clone(), listed.first().cloned())])
+            let (first, listed) = providers_of(world, closest);
+            let detail =
+                format!("project `{name}` has not allowed any provider whose agents accept its commands ({listed})");
+            (detail, vec![Remedy::AllowProvider(name.clone(), first)])
         }
         Refusal::Network => (
             format!("the job needs the network, but no agent that runs the commands of project `{name}` allows it"),

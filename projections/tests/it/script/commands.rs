@@ -155,6 +155,9 @@ impl Runner {
                 let provider = self.providers[provider];
                 self.hub.api_fact(ProjectConsentSet { project, provider, is_allowed: verb == "allows" })
             }
+            [verb @ ("open" | "shut"), "project", project] => self
+                .hub
+                .api_fact(forge_event::ProjectOpened { project: self.projects[project], is_open: verb == "open" }),
             ["cancel", "tasks", what] => {
                 self.hub.api_fact(TasksCancelRequested { job: self.jobs[shards(what).0], tasks: shards(what).1 })
             }

@@ -153,6 +153,13 @@ impl From<Remedy> for Suggestion {
                     "forge agent run --allow-project {project} --allow-network"
                 )
             }
+            AllowAnyProvider(project) => {
+                let project = shell_word(&project);
+                row!(
+                    "if the project's files are not confidential, let any provider compute its built-in jobs",
+                    "forge project set {project} --any-provider"
+                )
+            }
             AllowProvider(project, provider) => {
                 let project = shell_word(&project);
                 let provider = shell_word(provider.as_deref().unwrap_or("PROVIDER"));

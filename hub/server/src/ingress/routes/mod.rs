@@ -117,6 +117,7 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(projects::show, projects::change, projects::delete))
         .routes(routes!(project_retention::show, project_retention::set))
         .routes(routes!(project_consent::allow, project_consent::disallow))
+        .routes(routes!(project_consent::open, project_consent::close))
         .routes(routes!(projects::issue))
         .routes(routes!(projects::revoke))
         .routes(routes!(projects::quota, projects::set_quota))

@@ -83,6 +83,9 @@ pub fn planned(world: &mut World, e: &StagePlanned, adapters: &dyn Adapters) {
     let plan = Plan { shard_count: e.shards.count(), body: e.plan_body.clone(), last: e.last };
     let shard_cost_ns = adapter.shard_cost_ns(spec, &plan);
     let mut demand = world.demand_of(&job.submitted, adapter);
+    if !job.has_tasks() {
+        demand.providers = world.providers_of(e.job);
+    }
     // If the job is pinned to certain builds of its software, the stage's agents need those builds too.
     demand.required.software.extend_from_slice(job.builds());
     // How much the job relies on each of the stage's results, which determines how they are verified.
