@@ -242,7 +242,10 @@ class _Search:
             seen.add(name)
 
     def _visit_client(self, location: str) -> None:
-        self._ship_installed("forge_hub", _module_files("forge_hub", location, self.watch))
+        files = self._ship_installed("forge_hub", _module_files("forge_hub", location, self.watch))
+        if is_local(location):
+            # If this package lies within a project, its placeholders there would shadow the shipped copy.
+            self._files |= {mirrored(os.path.realpath(source)): file for source, file in files.items()}
         self._pending.extend(_OWN_IMPORTS)
 
     def _visit_local(self, name: str, location: str) -> None:
