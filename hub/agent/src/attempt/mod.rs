@@ -6,7 +6,7 @@
 //! 1. finds its [`Attempt`] with [`AgentHost::attempt`],
 //! 2. calls [`Attempt::capture`] and [`Attempt::commit_to_start`] before it starts the program, and appends what that
 //!    prints to the [`Logs`],
-//! 3. calls [`Attempt::attach`] with the output files, or [`Attempt::attach_value`] with a large value, and
+//! 3. calls [`Attempt::attach`] with the output files, or [`Attempt::attach_value`] with a value, and
 //! 4. returns an encoded `TaskResult` that has no logs and no outputs.
 //!
 //! The agent then frees the CPU, uploads the logs and the files, and adds their slices to the result.

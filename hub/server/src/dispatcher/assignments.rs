@@ -445,7 +445,10 @@ impl Job {
         }
         // An empty log or value refers to no stored bytes, but the result can still state a digest for it.
         TaskResult::decode(result).is_some_and(|result| {
-            result.outputs.count() > 0 || result.stdout.is_some() || matches!(result.value, Some(TaskValue::Stored(..)))
+            result.outputs.count() > 0
+                || result.stdout.is_some()
+                || result.stored_fields.is_some()
+                || matches!(result.value, Some(TaskValue::Stored(..)))
         })
     }
 

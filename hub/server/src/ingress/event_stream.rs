@@ -22,7 +22,7 @@ use forge_spec::faults::nearest;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use serde_json::json;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -65,13 +65,23 @@ impl EventFilter {
     }
 
     /// Fills in those fields of `events` that are not stored in the log, and can only be computed by replaying it.
+    /// Unless the caller is an auditor, also empties the fields that hold the data of deleted jobs.
     async fn complete(&self, rest: &RestState, events: &mut [Exported]) -> Result<(), Problem> {
         let completed = rest.past.complete(self.project, self.user, events, self.completion).await;
         completed.map_err(|error| match self.completion {
             Completion::Data => past_problem(error),
             Completion::Everything => past_problem(error)
                 .with_fix(format!("to read events without their causes, send the header `Prefer: {WITHOUT_REPLAY}`")),
-        })
+        })?;
+        if !self.is_auditor {
+            let mut known = BTreeMap::new();
+            for event in events {
+                event.data.erase_if(|job| {
+                    job.parse().is_ok_and(|id| *known.entry(id).or_insert_with(|| records::is_deleted(&rest.hub, id)))
+                });
+            }
+        }
+        Ok(())
     }
 
     /// Renders a batch's matching events after `after`, omitting the fields that require a replay.

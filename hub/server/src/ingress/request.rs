@@ -295,8 +295,12 @@ impl ApiRequest {
         if exists { Ok(Some(project)) } else { Err(Problem::not_found(format!("project {text}")).into()) }
     }
 
-    /// Returns whether the key can access a job's project, and `?project=` names no other.
+    /// Returns whether the key can access a job's project, and `?project=` names no other. Only an auditor sees the
+    /// past of a job that has been deleted.
     pub fn sees_job(&self, job: FoundJob<'_>) -> bool {
+        if job.is_erased() && !self.may(Permission::ReadLog) {
+            return false;
+        }
         match self.requested_project_in(job.world) {
             Ok(Some(requested)) => requested == job.record.project(),
             Ok(None) => self.access.sees_project(job.record.project()),
@@ -462,9 +466,10 @@ impl ApiRequest {
     pub fn origin(&self, body: &Value) -> Result<RequestOrigin, ApiError> {
         let project = self.requested_project()?.or(self.key_project).map_or_else(|| "-".into(), |p| p.to_string());
         let idempotency = self.idempotency()?;
-        // The log stores a hash of the request. Salt it, so that nobody can test guesses at the secret `env` values.
+        // The log stores a hash of the request. Salt it, so that nobody can test guesses at `env` values or at pickles.
         let has_env_values = body["spec"]["env"].as_object().is_some_and(|env| !env.is_empty());
-        let salted_project = if has_env_values { format!("{project} {}", self.salt()) } else { project };
+        let has_pickles = ["function", "items"].into_iter().any(|field| body["spec"][field].is_object());
+        let salted_project = if has_env_values || has_pickles { format!("{project} {}", self.salt()) } else { project };
         let request = fingerprint::request(self.method.as_str(), &self.path, &salted_project, body);
         Ok(RequestOrigin { key: Some(self.key), idempotency, request: Some(request) })
     }

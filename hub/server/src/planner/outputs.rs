@@ -1,4 +1,4 @@
-//! Declares the files of a job's result as its outputs, and stores a document that is too large for the log.
+//! Declares the files of a job's result as its outputs, and stores a document that does not belong in the log.
 
 use crate::bodies;
 use crate::handle::Hub;
@@ -21,7 +21,8 @@ pub struct Published {
 }
 
 /// Prepares a job's result document for the log. Records the files that the document refers to as named outputs of the
-/// job, so that they are kept after the job ends, and stores the document as a blob if it is too large for the log.
+/// job, so that they are kept after the job ends, and stores the document as a blob if it is too large for the log. The
+/// document of a built-in job with input files can quote them, so it is always a blob, which deleting the job erases.
 ///
 /// # Errors
 /// A fault that becomes the job's `error`.
@@ -31,12 +32,13 @@ pub fn publish(hub: &Hub, id: JobId, kind: &str, document: Vec<u8>, blobs: &dyn 
         let names = file_names(hub, id, &document).unwrap_or_default();
         files.iter().try_for_each(|file| blobs.keep_as(file, names.get(file).map_or("output", String::as_str)))?;
     }
-    if document.len() <= INLINE_BYTES_MAX {
+    let submitted = hub.read(|world| world.jobs.get(id).map(|job| job.submitted.clone()));
+    let may_quote_files = !forge_tasks::has_tasks(kind) && submitted.as_ref().is_some_and(|job| !job.inputs.is_empty());
+    if document.len() <= INLINE_BYTES_MAX && !may_quote_files {
         let digest = Digest::of(&document);
         let bytes = document.len() as u64;
         return Ok(Published { digest, bytes, document: Some(document), summary: None });
     }
-    let submitted = hub.read(|world| world.jobs.get(id).map(|job| job.submitted.clone()));
     let summary =
         result_format(kind).zip(submitted).and_then(|(format, job)| (format.summary)(&document, &job.spec).ok());
     let (digest, bytes) = blobs.put(&mut std::iter::once(Ok(document)))?;

@@ -5,7 +5,7 @@ use super::{Snapshot, unreadable};
 use crate::budget::Meter;
 use crate::handle::Hub;
 use crate::requester::Requester;
-use crate::storage::blobs::{BlobError, BlobStore, Owner, Parts, StoreError};
+use crate::storage::blobs::{BlobError, BlobStore, LimitError, Owner, Parts, StoreError};
 use forge_api::blob::{JobUsage, Usage};
 use forge_api::cluster::LostBlob;
 use forge_api::{Code, Problem};
@@ -140,6 +140,20 @@ pub fn blob_problem(Fault { code, detail, .. }: Fault) -> Problem {
         FailureCode::BlobMissing => Problem::new(Code::NotFound, detail),
         _ => Problem::new(Code::BlobStoreUnavailable, detail),
     }
+}
+
+/// Returns the response for a blob that exceeds a quota or a limit.
+pub fn limit_problem(error: LimitError) -> Problem {
+    let code = match error {
+        LimitError::Quota { .. } => {
+            let remedies = forge_api::remedy::of_code(FailureCode::BlobQuotaExceeded);
+            return Problem::new(Code::QuotaExceeded, error.to_string()).with_remedies(remedies);
+        }
+        LimitError::Attempt { .. } => Code::PayloadTooLarge,
+        LimitError::Contended => Code::RateLimited,
+        LimitError::LeaseEnded => Code::BadSignature,
+    };
+    Problem::new(code, error.to_string())
 }
 
 /// Converts a blob storage error to the problem that the client sees.

@@ -27,6 +27,11 @@ impl FoundJob<'_> {
         EventIndex(self.world.head.events)
     }
 
+    /// Returns whether the job was found in a past state, and has been deleted since.
+    pub fn is_erased(self) -> bool {
+        self.is_past && super::is_deleted(self.hub, self.id)
+    }
+
     /// Returns an ETag that changes whenever the job does.
     pub fn etag(self) -> String {
         format!("\"{}@{}\"", self.id, bodies::last_change(self.record, self.world))
@@ -45,6 +50,11 @@ impl FoundJob<'_> {
             bodies::job(self.id, self.record, self.world, self.hub.adapters(), &self.running_shards(), now, supplies);
         if !self.is_past && self.record.ended.is_none() {
             job.progress.fetching = self.hub.progress().fetching(self.id);
+        }
+        // An error message can quote the job's data.
+        if self.is_erased() {
+            job.error.iter_mut().for_each(|error| error.detail.clear());
+            job.provisional_failures = None;
         }
         job
     }

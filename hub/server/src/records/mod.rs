@@ -49,6 +49,11 @@ pub fn find_job<T>(hub: &Hub, id: JobId, query: impl FnOnce(FoundJob<'_>) -> T) 
     })
 }
 
+/// Returns whether a job that has existed has been deleted since. A job whose record cannot be read counts as deleted.
+pub fn is_deleted(hub: &Hub, id: JobId) -> bool {
+    !matches!(find_job(hub, id, |_| ()), Ok(Some(())))
+}
+
 /// Runs a short query on the current state. The state that `query` sees also includes those of `jobs` that have
 /// finished and been moved to disk.
 pub fn read_with<T>(hub: &Hub, jobs: &[JobId], query: impl FnOnce(&World) -> T) -> Result<T, Problem> {

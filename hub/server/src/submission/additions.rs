@@ -3,7 +3,7 @@
 
 use super::inputs::Validated;
 use super::references::invalid;
-use super::{Submitter, variables};
+use super::{Submitter, pickles, variables};
 use crate::budget::Meter;
 use crate::handle::Hub;
 use crate::planner::{lineage, plan_tasks};
@@ -44,6 +44,7 @@ impl Submitter<'_> {
         self.catch_up(&draft).await?;
         let mut validated = self.validate(draft, Some(id)).await?;
         variables::hide(&self, &mut validated).await?;
+        pickles::store(&self, &mut validated).await?;
         let fact = self.plan_addition(id, job, wanted.first, validated).await?;
 
         let tasks = AddedTasks { first: fact.first, count: fact.count };

@@ -49,6 +49,7 @@ pub async fn prepare(submitter: &Submitter<'_>, validated: &Validated) -> Option
         return None;
     }
 
+    let store = submitter.requester.blobs.clone();
     let project = fact.project;
     let spec = fact.spec.clone();
     let inputs = Vec::from_iter(listed.iter().copied().filter(|digest| !fact.inputs.contains(digest)));
@@ -66,7 +67,7 @@ pub async fn prepare(submitter: &Submitter<'_>, validated: &Validated) -> Option
 
         let mut stored = Vec::new();
         for (digest, (bytes, contents)) in written {
-            let is_reused = view.has_local_copy(&digest);
+            let is_reused = store.has_local_copy(project, &digest);
             if !is_reused {
                 // Store nothing for a job that is going to be rejected, because no quota would count it.
                 hub.read(|world| world.admit(&submission, world.at, hub.adapters()))?;

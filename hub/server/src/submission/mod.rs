@@ -5,7 +5,7 @@
 //! 1. A repeated request gets its original response, and goes no further.
 //! 2. `references` resolves what the draft takes from earlier jobs, and `input_map` stores a manifest if one is needed.
 //! 3. `inputs` decides which blobs the client may name, and has the adapter validate them.
-//! 4. `variables` moves the values of environment variables out of the spec. A dry run gets an `estimate` instead.
+//! 4. `variables` and `pickles` move what has to be erasable out of the spec. A dry run gets an `estimate` instead.
 //! 5. The work is committed. An addition always comes with its plan, and so does a small job; see `early_plan`.
 
 mod additions;
@@ -13,6 +13,7 @@ mod early_plan;
 mod estimate;
 mod input_map;
 mod inputs;
+mod pickles;
 mod references;
 mod retry;
 pub mod variables;
@@ -39,8 +40,8 @@ pub struct Submitter<'r> {
     pub requester: &'r Requester,
     /// What the log records about the request. It is also used to recognise a repeat of the same request.
     pub origin: RequestOrigin,
-    /// A secret value that only the holder of the API key can derive. It salts the blob that stores a job's environment
-    /// variables.
+    /// A secret value that only the holder of the API key can derive. It salts the blobs that store a job's environment
+    /// variables and pickles.
     pub salt: Digest,
     /// Whether the key may upload blobs.
     pub may_upload: bool,
@@ -137,6 +138,7 @@ impl Submitter<'_> {
             self.check_plan(&validated, &expected).await?;
         }
         variables::hide(self, &mut validated).await?;
+        pickles::store(self, &mut validated).await?;
         let committed = match early_plan::prepare(self, &validated).await {
             Some(planned) => planned.commit(self.requester).await?,
             None => self.commit_unplanned(validated.fact).await?,

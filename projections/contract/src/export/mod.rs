@@ -2,6 +2,7 @@
 
 mod convert;
 mod data;
+mod erase;
 mod request;
 
 pub use data::{Context, EventData, LedgerPosting, PaidShards, VerificationCounts};

@@ -102,7 +102,7 @@ fn digest_of_product(task: ShardIndex, result: &TaskResult) -> Digest {
     let stdout = result.produced_stdout();
     let stdout = stdout.map(|log| (log.digest, log.omitted_at, log.omitted_bytes, result.kept_stdout));
     let files = (result.outputs.digest(), &result.deleted);
-    Digest::of(&encoding::encode(&(result.ending(), value, files, stdout, &result.fields)))
+    Digest::of(&encoding::encode(&(result.ending(), value, files, stdout, result.fields_digest())))
 }
 
 /// Returns the ID by which the hub recognises the same program in different jobs. It is a hash of the job's kind and of

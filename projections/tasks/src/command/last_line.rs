@@ -1,48 +1,55 @@
 //! A task's *fields*: the JSON object that its program has printed as the last line of stdout.
 //!
-//! An agent reports that line with the task's result, if it is short, and with `null` for the numbers that JSON lacks.
-//! That form is what verification compares, so it cannot change. If it has lost anything, the result says so, and the
-//! hub reads the line itself from the task's log when it builds the table.
+//! An agent stores that line like the task's logs, so that it is erased with the job. The agent protocol also allows a
+//! short line in the result itself, with `null` for the numbers that JSON lacks. Verification compares that
+//! [short form](short_fields), which all agents have.
 
 use alloc::format;
 use alloc::string::String;
 use serde_json::{Map, Value};
 
-/// Maximum length of the fields that an agent reports.
+/// Maximum length of the fields in a result itself.
 pub const FIELDS_BYTES_MAX: usize = 4096;
-/// Maximum length of a line that the hub reads from a log.
+/// Maximum length of stored fields.
 pub const LAST_LINE_BYTES_MAX: usize = 64 << 10;
+/// The only field of a task whose last line could not be read in full. Its value says why.
+pub const OMITTED_FIELD: &str = "fields_omitted";
 /// Maximum nesting depth of fields. JSON parsers limit the depth of the responses that contain them.
 const FIELDS_DEPTH_MAX: usize = 32;
 /// What Python writes for the floats that are not JSON.
 const NON_FINITE: [&str; 3] = ["NaN", "Infinity", "-Infinity"];
 
-/// Returns the last line of `stdout` that is not blank, without the white space around it.
-pub fn last_line(stdout: &[u8]) -> &[u8] {
-    let line = stdout.trim_ascii_end().rsplit(|byte| matches!(byte, b'\n' | b'\r')).next();
-    line.unwrap_or_default().trim_ascii_start()
+/// Returns a task's fields: the last line of `stdout` that is not blank, if that is a JSON object.
+///
+/// If `stdout` `is_cut`, it is only the end of the stream. Twice [`LAST_LINE_BYTES_MAX`] of it are enough.
+pub fn fields_of(stdout: &[u8], is_cut: bool) -> Option<String> {
+    let text = stdout.trim_ascii_end();
+    let line = text.rsplit(|byte| matches!(byte, b'\n' | b'\r')).next()?;
+    let lacks_start = is_cut && line.len() == text.len();
+    let line = line.trim_ascii_start();
+    if !line.ends_with(b"}") || !(lacks_start || line.starts_with(b"{")) {
+        return None;
+    }
+    let omitted = |why: &str| Some(format!("{{\"{OMITTED_FIELD}\":\"{why}\"}}"));
+    if line.len() > LAST_LINE_BYTES_MAX {
+        omitted("the last line exceeds 64 KiB")
+    } else if lacks_start {
+        omitted("the log has lost the start of the last line")
+    } else {
+        core::str::from_utf8(line).ok().filter(|line| exact_fields(line).is_some()).map(String::from)
+    }
 }
 
-/// Returns the fields that an agent reports: the last line of `stdout`, if it is a JSON object that is small enough.
-///
-/// `stdout` may be just the end of the stream, if it starts at a line or has twice [`FIELDS_BYTES_MAX`].
-pub fn fields_of(stdout: &[u8]) -> Option<String> {
-    let line = core::str::from_utf8(last_line(stdout)).ok()?;
-    if !line.starts_with('{') || line.len() > FIELDS_BYTES_MAX {
+/// Returns a line of fields in the form that a result may contain, or `None` if it has no such form.
+pub fn short_fields(line: &str) -> Option<String> {
+    if line.len() > FIELDS_BYTES_MAX {
         return None;
     }
     let fields = replace_words(line, |word| if NON_FINITE.contains(&word) { Some("null".into()) } else { None });
     are_valid_fields(&fields).then_some(fields)
 }
 
-/// Returns whether the last line of `stdout` may be a JSON object that `reported` does not give in full.
-pub fn has_unreported_fields(stdout: &[u8], reported: Option<&str>) -> bool {
-    let line = last_line(stdout);
-    let may_be_object = line.ends_with(b"}") && (line.starts_with(b"{") || line.len() > FIELDS_BYTES_MAX);
-    may_be_object && reported.is_none_or(|reported| reported.as_bytes() != line)
-}
-
-/// Returns whether an agent may report this text as a task's fields.
+/// Returns whether a result may contain this text as its fields.
 pub(super) fn are_valid_fields(text: &str) -> bool {
     text.len() <= FIELDS_BYTES_MAX && parse_object(text).is_some()
 }
@@ -112,24 +119,25 @@ mod tests {
 
     #[test]
     fn fields_come_from_the_last_line_only() {
-        let python = br#"epoch 1
-{"loss": NaN, "note": "NaN \" NaN", "low": -Infinity}
-
-"#;
-        assert_eq!(fields_of(python).as_deref(), Some(r#"{"loss": null, "note": "NaN \" NaN", "low": null}"#));
-        let long = format!("{{\"a\":\"{}\"}}", "x".repeat(FIELDS_BYTES_MAX));
+        let line = r#"{"loss": NaN, "note": "NaN \" NaN", "low": -Infinity}"#;
+        assert_eq!(fields_of(format!("epoch 1\n {line}\r\n\n").as_bytes(), false).as_deref(), Some(line));
+        assert_eq!(short_fields(line).as_deref(), Some(r#"{"loss": null, "note": "NaN \" NaN", "low": null}"#));
         let deep = format!("{{\"a\":{}{}}}", "[".repeat(40), "]".repeat(40));
-        for stdout in ["", "{\"a\":1}\ndone\n", "[1]", "{'a': 1}", &long, &deep] {
-            assert_eq!(fields_of(stdout.as_bytes()), None, "{stdout}");
+        for stdout in ["", "{\"a\":1}\ndone\n", "[1]", "{'a': 1}", "in main() {}", &deep] {
+            assert_eq!(fields_of(stdout.as_bytes(), false), None, "{stdout}");
         }
     }
 
     #[test]
-    fn agent_says_when_its_report_has_lost_something() {
-        let has_lost = |stdout: &str| has_unreported_fields(stdout.as_bytes(), fields_of(stdout.as_bytes()).as_deref());
-        let long = format!("{{\"a\":\"{}\"}}\n", "x".repeat(FIELDS_BYTES_MAX));
-        assert_eq!([r#"{"a": NaN}"#, r#"{"a": 1e999}"#, &long, &long[1..]].map(has_lost), [true; 4]);
-        assert_eq!(["", " {\"a\": null}\n", "done", "in main() {}"].map(has_lost), [false; 4]);
+    fn line_that_cannot_be_read_in_full_says_why() {
+        let why = |stdout: &str, is_cut| {
+            let fields = exact_fields(&fields_of(stdout.as_bytes(), is_cut).unwrap()).unwrap();
+            fields.get(OMITTED_FIELD).cloned()
+        };
+        let long = format!("{{\"a\":\"{}\"}}\n", "x".repeat(LAST_LINE_BYTES_MAX));
+        assert_eq!(why(&long, false), Some(json!("the last line exceeds 64 KiB")));
+        assert_eq!(why("{\"b\": 1}\n", true), Some(json!("the log has lost the start of the last line")));
+        assert_eq!(why("}\n{\"b\": 1}\n", true), None);
     }
 
     #[test]

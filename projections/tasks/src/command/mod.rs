@@ -48,7 +48,7 @@ pub use fields::{TASKS_MAX, VALUES_MAX, is_name};
 pub use forge_contract::adapter::{EntryKind, ExecutionModel, Parameter, Slice, TreeEntry};
 pub use grid::Grid;
 pub use last_line::{
-    FIELDS_BYTES_MAX, LAST_LINE_BYTES_MAX, exact_fields, fields_of, has_unreported_fields, last_line, number_of_field,
+    FIELDS_BYTES_MAX, LAST_LINE_BYTES_MAX, OMITTED_FIELD, exact_fields, fields_of, number_of_field, short_fields,
 };
 pub use manifest::InputFile;
 pub use options::{LOG_BYTES_MAX, TIME_LIMIT_MAX, TaskOptions, WRITABLE, is_volume_name};
@@ -63,7 +63,7 @@ pub use stored::check_stored;
 pub use table::{TABLE_BYTES_MAX, Table};
 pub use task_input::{TaskInput, TaskPath};
 pub use task_list::TaskList;
-pub use task_result::{EarlierCalls, INLINE_VALUE_BYTES_MAX, Log, Outcome, TaskResult, TaskValue};
+pub use task_result::{EarlierCalls, INLINE_VALUE_BYTES_MAX, Log, Outcome, StoredFields, TaskResult, TaskValue};
 pub(crate) use tasks::task_seed;
 pub use tasks::{Tasks, number};
 pub use template::{Unknown, escape_braces};
@@ -97,11 +97,11 @@ const OUTPUT_BLOBS_MAX: u64 = 40_000;
 /// logs and outputs of several tasks.
 pub const PACK_BYTES_MAX: u64 = 64 << 20;
 
-/// Returns how many bytes and blobs may be uploaded under one task's lease: its outputs, its two logs, and one blob
-/// that combines other tasks' small files.
+/// Returns how many bytes and blobs may be uploaded under one task's lease: its outputs, its two logs, its
+/// fields or the message of its exception, and one blob that combines other tasks' small files.
 pub(crate) fn upload_limit(log_limit_bytes: u64, has_outputs: bool) -> UploadLimit {
     let (bytes, blobs) = if has_outputs { (OUTPUT_BYTES_MAX + TREE_BYTES_MAX, OUTPUT_BLOBS_MAX) } else { (0, 0) };
-    UploadLimit { bytes: bytes + 2 * log_limit_bytes + PACK_BYTES_MAX, blobs: blobs + 3 }
+    UploadLimit { bytes: bytes + 2 * log_limit_bytes + PACK_BYTES_MAX, blobs: blobs + 4 }
 }
 
 /// The adapter for `command` jobs.

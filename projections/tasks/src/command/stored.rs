@@ -3,9 +3,13 @@
 //! Verification compares different agents' results only by their digests, so without this check an agent could report
 //! the right digests and store anything.
 
-use super::{CallHasher, CallSum, CallSums, EntryKind, Slice, TaskResult, TaskValue, tree_digest};
+use super::{
+    CallHasher, CallSum, CallSums, EntryKind, LAST_LINE_BYTES_MAX, Slice, StoredFields, TaskResult, TaskValue,
+    fields_of, tree_digest,
+};
 use crate::python::BATCH_SIZE_MAX;
 use crate::python::record::{HEADER_BYTES, Status};
+use alloc::string::String;
 use alloc::vec;
 use alloc::vec::Vec;
 use forge_contract::adapter::{Blobs, Fault};
@@ -13,7 +17,7 @@ use forge_event::{Digest, ShardIndex};
 
 const READ_BYTES_MAX: u64 = 1 << 20;
 
-/// Returns whether the stored files, stdout and values of a valid result have the digests that it claims.
+/// Returns whether the stored files, stdout, fields and values of a valid result have the digests that it claims.
 ///
 /// `task` is the first task of the result, which may be a batch or a part of one. A truncated stdout can be checked only
 /// if the result has [`TaskResult::kept_stdout`].
@@ -40,10 +44,28 @@ pub fn check_stored(task: ShardIndex, result: &TaskResult, blobs: &dyn Blobs) ->
             return Ok(false);
         }
     }
+    if let Some(fields) = result.stored_fields
+        && !check_fields(fields, result, blobs)?
+    {
+        return Ok(false);
+    }
     match result.value {
         Some(TaskValue::Stored(slice, sums)) => check_value(task, slice, sums, result.outcome.is_success(), blobs),
         _ => Ok(true),
     }
+}
+
+/// Returns whether stored fields have the digest that they claim and, for a command, are the last line of its stdout.
+fn check_fields(fields: StoredFields, result: &TaskResult, blobs: &dyn Blobs) -> Result<bool, Fault> {
+    let read = |slice| parts(slice, blobs).collect::<Result<Vec<_>, _>>().map(|parts| parts.concat());
+    let Ok(line) = String::from_utf8(read(fields.stored)?) else { return Ok(false) };
+    if StoredFields::digest_of(&line) != fields.digest {
+        return Ok(false);
+    }
+    let Some(log) = result.command_stdout() else { return Ok(result.value.is_some()) };
+    let bytes = (log.kept.bytes - log.omitted_at).min(2 * LAST_LINE_BYTES_MAX as u64);
+    let tail = read(Slice { offset: log.kept.offset + log.kept.bytes - bytes, bytes, ..log.kept })?;
+    Ok(fields_of(&tail, bytes < log.written_bytes()) == Some(line))
 }
 
 /// Returns whether the stored return values of a batch of Python calls, which starts with task `first`, match the hash

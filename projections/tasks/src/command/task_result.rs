@@ -1,6 +1,5 @@
 //! What an agent reports about a task whose program has run.
 
-use super::last_line::exact_fields;
 use super::path::PATH_BYTES_MAX;
 use super::undeclared::Discarded;
 use super::{CallSums, Outputs, PathSet, Slice};
@@ -12,7 +11,6 @@ use forge_contract::adapter::{TaskOutcome, TaskVerdict};
 use forge_event::{Digest, DurationMs, Place};
 use forge_spec::{encoding, extensible};
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
 
 /// Maximum size of a [`TaskValue::Inline`].
 pub const INLINE_VALUE_BYTES_MAX: usize = 256;
@@ -42,7 +40,8 @@ impl Log {
 /// What the calls of a Python task have produced: a [`record`](crate::python::record) for each.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum TaskValue {
-    /// The records themselves, which total at most [`INLINE_VALUE_BYTES_MAX`] bytes.
+    /// The records themselves, which total at most [`INLINE_VALUE_BYTES_MAX`] bytes. They stay in the log after
+    /// the job has been deleted, so our own agent never uses this form.
     Inline(Vec<u8>),
     Stored(Slice, CallSums),
 }
@@ -75,6 +74,21 @@ impl TaskValue {
     }
 }
 
+/// Where a task's [fields](super::fields_of) are stored.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct StoredFields {
+    pub stored: Slice,
+    /// What verification compares. See [`StoredFields::digest_of`].
+    pub digest: Option<Digest>,
+}
+
+impl StoredFields {
+    /// Returns the digest of the short form of a line of fields, if it has one.
+    pub fn digest_of(line: &str) -> Option<Digest> {
+        super::short_fields(line).map(|short| Digest::of(short.as_bytes()))
+    }
+}
+
 /// How an attempt at a task ended. Only `Exited(0)` is a success.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Outcome {
@@ -95,7 +109,8 @@ pub enum Outcome {
     UnsafeOutput(String),
     /// The outputs exceed the limits on the number or the size of a task's output files. Those that fit are kept.
     TooManyOutputs,
-    /// A Python function raised an exception, with this type and message: `ValueError: …`.
+    /// A Python function raised an exception, with this type and message: `ValueError: …`. With a
+    /// [`TaskResult::stored_exception`], this is only the type.
     Raised(String),
     /// A Python worker exited with 0, or sent an invalid reply, before the function had returned.
     NoReturn,
@@ -185,8 +200,8 @@ pub struct TaskResult {
     pub peak_memory_bytes: u64,
     /// The task's memory limit, or 0 if there was none.
     pub memory_limit_bytes: u64,
-    /// The JSON object that the program printed as its last line of stdout, if any. See
-    /// [`fields_of`](super::fields_of).
+    /// The JSON object that the program printed as its last line of stdout, if any. Our own agent moves it to
+    /// `stored_fields` before it sends the result.
     pub fields: Option<String>,
     /// What was kept of the program's stdout, or `None` if it wrote nothing there.
     pub stdout: Option<Log>,
@@ -211,9 +226,12 @@ pub struct TaskResult {
     /// has not compared stdout.
     #[serde(deserialize_with = "extensible::appended")]
     pub is_stdout_a_log: bool,
-    /// Whether `fields` lacks some or all of the JSON object on the last line of stdout.
+    /// Replaces `fields` with a line that can be erased.
     #[serde(deserialize_with = "extensible::appended")]
-    pub has_unreported_fields: bool,
+    pub stored_fields: Option<StoredFields>,
+    /// Where the type and the message of an [`Outcome::Raised`] are stored, so that they can be erased.
+    #[serde(deserialize_with = "extensible::appended")]
+    pub stored_exception: Option<Slice>,
     /// All of the files and folders that the task has deleted, among those that it was sent and has not written. Empty
     /// if `deleted` names them all, or if they are too scattered.
     #[serde(deserialize_with = "extensible::appended")]
@@ -286,10 +304,11 @@ impl TaskResult {
         let mut result = self.clone();
         result.outcome.truncate();
         let mut bytes = encoding::encode(&result);
-        // The hub encodes results again when it replays its log, so unset sets of paths must add nothing to them.
-        let unset = encoding::encode(&[PathSet::default(), PathSet::default()]);
-        if self.removed.is_empty() && self.private.is_empty() && bytes.ends_with(&unset) {
-            bytes.truncate(bytes.len() - unset.len());
+        // The hub encodes results again when it replays its log, so the fields that format 4 lacks must add nothing
+        // unless one of them is set.
+        let added = encoding::encode(&(&self.stored_fields, &self.stored_exception, &self.removed, &self.private));
+        if added.iter().all(|byte| *byte == 0) {
+            bytes.truncate(bytes.len() - added.len());
         }
         bytes
     }
@@ -333,9 +352,10 @@ impl TaskResult {
     /// Returns just the measurements and the logs, with another outcome.
     pub fn without_products(self, outcome: Outcome) -> TaskResult {
         TaskResult {
+            stored_exception: self.stored_exception.filter(|_| matches!(outcome, Outcome::Raised(_))),
             outcome,
             fields: None,
-            has_unreported_fields: false,
+            stored_fields: None,
             outputs: Outputs::default(),
             value: None,
             discarded: Discarded::default(),
@@ -371,18 +391,20 @@ impl TaskResult {
         self.outcome.checkpoint().or(self.final_checkpoint)
     }
 
-    /// Returns the slices of the logs, the outputs and the value that are not empty.
+    /// Returns the slices of the logs, the outputs, the value, the fields and the exception that are not empty.
     pub fn slices(&self) -> impl Iterator<Item = &Slice> {
         let logs = self.stdout.iter().chain(&self.stderr).map(|log| &log.kept);
         let value = if let Some(TaskValue::Stored(slice, _)) = &self.value { Some(slice) } else { None };
-        logs.chain(self.outputs.slices()).chain(value).filter(|slice| slice.bytes > 0)
+        let texts = self.stored_fields.iter().map(|fields| &fields.stored).chain(&self.stored_exception);
+        logs.chain(self.outputs.slices()).chain(value).chain(texts).filter(|slice| slice.bytes > 0)
     }
 
     /// Like [`TaskResult::slices`], to change them.
     pub fn slices_mut(&mut self) -> impl Iterator<Item = &mut Slice> {
         let logs = self.stdout.iter_mut().chain(&mut self.stderr).map(|log| &mut log.kept);
         let value = if let Some(TaskValue::Stored(slice, _)) = &mut self.value { Some(slice) } else { None };
-        logs.chain(self.outputs.slices_mut()).chain(value).filter(|slice| slice.bytes > 0)
+        let texts = self.stored_fields.iter_mut().map(|fields| &mut fields.stored).chain(&mut self.stored_exception);
+        logs.chain(self.outputs.slices_mut()).chain(value).chain(texts).filter(|slice| slice.bytes > 0)
     }
 
     /// Returns the program's exit code, or `None` if it did not exit, as when a Python function returns.
@@ -415,10 +437,10 @@ impl TaskResult {
         Some(self.peak_memory_bytes).filter(|bytes| *bytes > 0)
     }
 
-    /// Returns the JSON object that the program printed as its last line of stdout, or an empty object if there is
-    /// none.
-    pub fn parsed_fields(&self) -> Map<String, Value> {
-        self.fields.as_deref().and_then(exact_fields).unwrap_or_default()
+    /// Returns the digest of the short form of the task's fields, wherever they are.
+    pub fn fields_digest(&self) -> Option<Digest> {
+        let of_text = self.fields.as_ref().map(|text| Digest::of(text.as_bytes()));
+        self.stored_fields.and_then(|fields| fields.digest).or(of_text)
     }
 }
 
@@ -459,7 +481,8 @@ mod tests {
             kept_stdout: Some(kept.digest),
             deleted: Discarded { names: vec![long()], unnamed_count: u32::MAX },
             is_stdout_a_log: true,
-            has_unreported_fields: true,
+            stored_fields: None,
+            stored_exception: None,
             removed: PathSet::at_least(&[(long().as_str(), true)]),
             private: PathSet::at_least(&[(long().as_str(), true)]),
         };
@@ -467,8 +490,8 @@ mod tests {
     }
 
     #[test]
-    fn sets_of_paths_take_no_room_unless_they_are_set() {
-        let plain = TaskResult { has_unreported_fields: true, ..TaskResult::default() };
+    fn fields_that_format_4_lacks_take_no_room_unless_they_are_set() {
+        let plain = TaskResult { is_stdout_a_log: true, ..TaskResult::default() };
         assert_eq!(plain.encode().last(), Some(&1));
         for result in [TaskResult { private: PathSet::at_least(&[("key", true)]), ..plain.clone() }, plain] {
             assert_eq!(TaskResult::decode(&result.encode()), Some(result));

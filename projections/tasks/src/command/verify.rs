@@ -1,7 +1,8 @@
 //! Checks of a task's result. Nobody can tell what a program should have produced, so they only make sure that the
 //! result has the form that its spec asks for, and is safe to store, to show and to save.
 
-use super::last_line::are_valid_fields;
+use super::last_line::{LAST_LINE_BYTES_MAX, are_valid_fields};
+use super::path::PATH_BYTES_MAX;
 use super::task_result::{INLINE_VALUE_BYTES_MAX, Log, Outcome, TaskResult, TaskValue};
 use super::tasks::PlanHead;
 use super::{EntryKind, Outputs, Pattern, Slice, TREE_ENTRIES_MAX, TreeEntry, tree};
@@ -53,10 +54,19 @@ pub(crate) fn check_limits(result: &TaskResult, log_limit_bytes: u64) -> u32 {
         }
     };
     let value_fits = !matches!(&result.value, Some(TaskValue::Inline(bytes)) if bytes.len() > INLINE_VALUE_BYTES_MAX);
+    let fits = |text: Slice, bytes_max: usize| (1..=bytes_max as u64).contains(&text.bytes);
+    let stored_fields_fit =
+        result.stored_fields.is_none_or(|fields| result.fields.is_none() && fits(fields.stored, LAST_LINE_BYTES_MAX));
+    let has_raised = matches!(result.outcome, Outcome::Raised(_));
+    let exception_fits = result.stored_exception.is_none_or(|text| has_raised && fits(text, PATH_BYTES_MAX));
     unless(
-        outcome_text_fits && paths_fit && value_fits && result.stdout.iter().chain(&result.stderr).all(log_fits),
+        outcome_text_fits
+            && exception_fits
+            && paths_fit
+            && value_fits
+            && result.stdout.iter().chain(&result.stderr).all(log_fits),
         CHECK_SIZE,
-    ) | unless(result.fields.as_deref().is_none_or(are_valid_fields), CHECK_FIELDS)
+    ) | unless(stored_fields_fit && result.fields.as_deref().is_none_or(are_valid_fields), CHECK_FIELDS)
         | unless(result.slices().all(|slice| slice.offset.checked_add(slice.bytes).is_some()), CHECK_SLICE)
         | unless(result.discarded.is_valid() && result.deleted.is_valid(), CHECK_PATH)
         | unless(result.removed.is_valid() && result.private.is_valid(), CHECK_SIZE)

@@ -1,5 +1,5 @@
 //! The encoding of a Python job's items, which are the arguments of its calls: their count, then `count + 1` offsets
-//! from the end of this index, and then one pickle for each item.
+//! from the end of this index, and then one pickle for each item. A salt may follow.
 //!
 //! All numbers are little-endian `u64`s.
 
@@ -13,6 +13,8 @@ use forge_contract::adapter::Blobs;
 use forge_event::FailureCode;
 use forge_spec::faults::FileFault;
 
+/// The size of the salt that the hub appends when it moves a pickle from a spec into a blob.
+const SALT_BYTES: u64 = 32;
 /// The number of offsets that are checked at a time.
 const PART_OFFSETS: u64 = 1 << 16;
 
@@ -71,7 +73,7 @@ pub(super) fn check(items: &Source, blobs: &dyn Blobs) -> Result<u32, FileFault>
         }
     }
     match (previous_offset.unwrap_or(0), items.bytes(blobs)? - index_bytes(count)) {
-        (end, size) if end == size => Ok(count),
+        (end, size) if end == size || size.checked_sub(end) == Some(SALT_BYTES) => Ok(count),
         (end, size) => Err(invalid(format!("the last item ends at offset {end}, but {size} bytes follow the index"))),
     }
 }

@@ -12,7 +12,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 /// Maximum size of a [`Source::Inline`], before it is encoded.
 pub const INLINE_BYTES_MAX: usize = 8 << 10;
 
-/// Where a job's function or its items are: in JSON, `"blake3:…"` or `{"base64": "…"}`.
+/// Where a job's function or its items are: in JSON, `"blake3:…"` or `{"base64": "…"}`. The hub moves inline
+/// bytes into a blob before it records a spec.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum Source {

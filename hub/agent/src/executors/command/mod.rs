@@ -27,7 +27,7 @@ use forge_event::{FailureCode, JobId};
 use forge_kernels::host::Stop;
 use forge_protocol::message::WorkerGroup;
 use forge_tasks::command::{
-    self, FIELDS_BYTES_MAX, InputFile, Invocation, Outcome, Payload, Program, Slice, TaskResult,
+    self, InputFile, Invocation, LAST_LINE_BYTES_MAX, Outcome, Payload, Program, Slice, TaskResult,
 };
 use rustix::io::Errno;
 use sandboxes::Provided;
@@ -325,9 +325,8 @@ impl Executor for Commands {
         if let Ok(result) = &concluded {
             denials::explain(isolation, &result.outcome, &logs)?;
         }
-        let (fields, has_unreported_fields) = fields(logs.of(Stream::Stdout))?;
-        Ok(TaskResult { fields, has_unreported_fields, memory_limit_bytes: reserved.memory_bytes, ..concluded? }
-            .encode())
+        let fields = fields(logs.of(Stream::Stdout))?;
+        Ok(TaskResult { fields, memory_limit_bytes: reserved.memory_bytes, ..concluded? }.encode())
     }
 }
 
@@ -432,8 +431,8 @@ pub(super) fn writable_folders<'p>(shared: &[InputFile], paths: impl Iterator<It
 
 /// Returns the JSON object in the last line of `stdout`, if there is one, and whether that line has more than could be
 /// returned.
-fn fields(stdout: &Log) -> Result<(Option<String>, bool), Fault> {
-    let mut offset = stdout.written().saturating_sub(2 * FIELDS_BYTES_MAX as u64).max(stdout.omitted().end);
+fn fields(stdout: &Log) -> Result<Option<String>, Fault> {
+    let mut offset = stdout.written().saturating_sub(2 * LAST_LINE_BYTES_MAX as u64).max(stdout.omitted().end);
     let is_cut = offset > 0;
     let mut tail = Vec::new();
     while offset < stdout.written() {
@@ -441,10 +440,5 @@ fn fields(stdout: &Log) -> Result<(Option<String>, bool), Fault> {
         offset = part.offset + part.bytes.len() as u64;
         tail.extend(part.bytes);
     }
-    // If `tail` is not the whole log, skip its first line. That line may be incomplete, and its remainder could be
-    // mistaken for a JSON object.
-    let start = if is_cut { tail.iter().position(|byte| b"\r\n".contains(byte)).unwrap_or(tail.len()) } else { 0 };
-    let fields = command::fields_of(&tail[start..]);
-    let has_unreported_fields = command::has_unreported_fields(&tail, fields.as_deref());
-    Ok((fields, has_unreported_fields))
+    Ok(command::fields_of(&tail, is_cut))
 }

@@ -452,7 +452,7 @@ impl<'a> Batch<'a> {
         }
         self.sums.last = hasher.finish();
         if self.spec.batch_size == 1 {
-            self.fields = fields_of(&note);
+            self.fields = fields_of(&note, false);
         }
         Ok(Outcome::default())
     }

@@ -14,7 +14,7 @@ mod warm;
 use super::command::absolute_paths::MissingFolders;
 use super::command::{Capture, Commands, Sandboxes, attempt_of, denials, writable_folders};
 use super::{Executor, TaskConfig};
-use crate::attempt::{AgentHost, Contents, Placement};
+use crate::attempt::{AgentHost, Placement};
 use crate::blobs::ShardBlobs;
 use crate::runner::{Isolation, SharedInputs, Worker, parents};
 use batch::Batch;
@@ -22,7 +22,7 @@ use forge_contract::adapter::{Adapter, Blobs, Fault};
 use forge_event::{Digest, LeaseId};
 use forge_kernels::host::Stop;
 use forge_protocol::message::WorkerGroup;
-use forge_tasks::command::{INLINE_VALUE_BYTES_MAX, InputFile, TaskValue};
+use forge_tasks::command::InputFile;
 use forge_tasks::python::{self, Payload, Spec};
 use interpreters::Interpreter;
 use process::Process;
@@ -237,15 +237,10 @@ impl Executor for Calls {
         if let Some(process) = batch.run(warm, |capture| self.start(&key, lease, secrets.clone(), capture))? {
             self.warm.put(key, process);
         }
-        let (mut result, records, sums) = batch.finish()?;
+        let (result, records, sums) = batch.finish()?;
         self.sandboxes.check_disk(&result.outcome, attempt_of(host)?)?;
         denials::explain(self.sandboxes.sandbox.isolation(), &result.outcome, &logs)?;
-        match records {
-            Contents::Bytes(bytes) if bytes.len() <= INLINE_VALUE_BYTES_MAX => {
-                result.value = Some(TaskValue::Inline(bytes));
-            }
-            records => attempt_of(host)?.attach_value(records, sums),
-        }
+        attempt_of(host)?.attach_value(records, sums);
         Ok(result.encode())
     }
 }

@@ -3,6 +3,9 @@
 //!
 //! If they are small, they are sent together with the result, as its *attachment*. Otherwise, they are uploaded before
 //! the result is sent.
+//!
+//! The hub's log keeps a result for good, so nothing that a program has printed, returned or raised may stay in it.
+//! [`Finished::of`] therefore takes out the task's fields and the message of its exception, which are delivered too.
 
 mod piece;
 #[cfg(test)]
@@ -14,7 +17,7 @@ use forge_contract::adapter::Fault;
 use forge_event::{Digest, FailureCode};
 use forge_protocol::limits::ATTACHMENT_BYTES_MAX;
 use forge_tasks::command::{
-    self, CallSums, EntryKind, Outputs, PACK_BYTES_MAX, Slice, TaskResult, TaskValue, TreeEntry,
+    self, CallSums, EntryKind, Outcome, Outputs, PACK_BYTES_MAX, Slice, StoredFields, TaskResult, TaskValue, TreeEntry,
 };
 use piece::{Piece, Source, concatenate};
 use std::collections::BTreeSet;
@@ -33,8 +36,10 @@ pub(crate) struct Finished {
     result: TaskResult,
     logs: Logs,
     outputs: Vec<OutputFile>,
-    /// The return values of the task's Python calls, unless they are inline in the result.
+    /// The return values of the task's Python calls.
     value: Option<(Contents, CallSums)>,
+    /// The type and message of the task's exception or, if it has none, its fields.
+    note: Option<Contents>,
     is_verified: bool,
     blobs: ShardBlobs,
 }
@@ -49,10 +54,13 @@ impl Finished {
         let Some(logs) = attempt.logs().cloned() else { return Ok(None) };
         let (outputs, value) =
             if attempt.is_revoked() { Default::default() } else { (attempt.take_outputs(), attempt.take_value()) };
-        if outputs.is_empty() && value.is_none() && streams(&logs).iter().all(|log| log.written() == 0) {
+        let mut result = TaskResult::decode(result);
+        let note = result.as_mut().and_then(take_note).map(|text| Contents::Bytes(text.into_bytes()));
+        let has_logs = streams(&logs).iter().any(|log| log.written() > 0);
+        if outputs.is_empty() && value.is_none() && note.is_none() && !has_logs {
             return Ok(None);
         }
-        let task = TaskResult::decode(result).zip(attempt.blobs().cloned());
+        let task = result.zip(attempt.blobs().cloned());
         let (result, blobs) = task.ok_or_else(|| {
             Fault::new(
                 FailureCode::NotATask,
@@ -61,7 +69,7 @@ impl Finished {
         })?;
         blobs.close();
         let is_verified = attempt.is_verified();
-        Ok(Some(Finished { result, logs, outputs, value, is_verified, blobs }))
+        Ok(Some(Finished { result, logs, outputs, value, note, is_verified, blobs }))
     }
 
     /// Returns whether the task's logs, files and value can be sent together with its result, as an attachment, instead
@@ -106,6 +114,7 @@ impl Finished {
         // The hub has refused the outputs, but the logs alone may still fit.
         self.outputs = Vec::new();
         self.value = None;
+        self.note = None;
         self.result = self.result.not_stored(refusal.detail);
         match self.upload_all() {
             // Even the logs were refused, so report the result without them.
@@ -121,8 +130,10 @@ impl Finished {
         let mut pack = Vec::new();
         let mut pack_bytes = 0;
         let mut uploaded = BTreeSet::new();
-        for piece in &mut pieces {
-            if piece.bytes() >= large_bytes {
+        // The note is a blob of its own, so that a node can list the tasks without fetching their outputs.
+        let note_position = self.note.as_ref().map(|_| pieces.len() - 1);
+        for (position, piece) in pieces.iter_mut().enumerate() {
+            if piece.bytes() >= large_bytes || Some(position) == note_position {
                 self.store(vec![piece], &mut uploaded)?;
                 continue;
             }
@@ -179,14 +190,15 @@ impl Finished {
         Ok(())
     }
 
-    /// Returns what has to be stored: the two logs, the outputs and the value.
+    /// Returns what has to be stored: the two logs, the outputs, the value and the note.
     fn pieces(&self) -> Vec<Piece<'_>> {
         let value = self.value.as_ref().map(|(contents, _)| contents);
-        let contents = self.outputs.iter().map(|output| &output.contents).chain(value).map(Source::Contents);
+        let contents =
+            self.outputs.iter().map(|output| &output.contents).chain(value).chain(&self.note).map(Source::Contents);
         streams(&self.logs).map(Source::Log).into_iter().chain(contents).map(Piece::new).collect()
     }
 
-    /// Records in the result where the logs and the value are stored, and returns the list of output files with their
+    /// Records in the result where the logs, the value and the note are stored, and returns the list of output files with their
     /// locations. `places` has the digest and the location of each of the [`Finished::pieces`], in the same order.
     fn fill_in(&mut self, places: Vec<(Digest, Slice)>) -> Vec<TreeEntry> {
         if self.is_verified && !self.logs.of(Stream::Stdout).omitted().is_empty() {
@@ -220,8 +232,24 @@ impl Finished {
             let (_, stored) = next_place();
             self.result.value = Some(TaskValue::Stored(stored, *sums));
         }
+        if let Some(Contents::Bytes(note)) = &self.note {
+            let (_, stored) = next_place();
+            let digest = StoredFields::digest_of(&String::from_utf8_lossy(note));
+            match self.result.outcome {
+                Outcome::Raised(_) => self.result.stored_exception = Some(stored),
+                _ => self.result.stored_fields = Some(StoredFields { stored, digest }),
+            }
+        }
         entries
     }
+}
+
+/// Removes and returns the text in a result that comes from the task's program. Of an exception, the type stays.
+fn take_note(result: &mut TaskResult) -> Option<String> {
+    let fields = result.fields.take();
+    let Outcome::Raised(summary) = &mut result.outcome else { return fields };
+    let type_name = summary.split_once(':')?.0.to_owned();
+    Some(std::mem::replace(summary, type_name))
 }
 
 fn streams(logs: &Logs) -> [&Log; 2] {

@@ -4,6 +4,7 @@ use crate::ingress::blob_request::{BlobRequest, HOW_TO_UPLOAD, UPLOAD_OFFSET, bl
 use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::ingress::state::RestState;
 use crate::ingress::upload_queues::{Slot, Uploader};
+use crate::records::blobs::limit_problem;
 use crate::storage::blobs::{
     self, BLOB_BYTES_MAX, BlobDir, BlobError, LimitError, Operation, Part, Partial, Reservation, UploadError, Writer,
 };
@@ -324,7 +325,7 @@ impl Upload {
 /// Checks that the blob may grow to `bytes`, and reserves them.
 fn reserve_up_to(request: &BlobRequest, reservation: &mut Reservation, bytes: u64) -> Result<(), ApiError> {
     check_request(request, bytes)?;
-    reservation.grow_to(bytes).map_err(limit_problem)
+    Ok(reservation.grow_to(bytes).map_err(limit_problem)?)
 }
 
 /// Checks that the request's credential is still valid, and allows a blob of `bytes`.
@@ -340,22 +341,9 @@ fn check_request(request: &BlobRequest, bytes: u64) -> Result<(), ApiError> {
         return Err(Problem::new(Code::Unauthenticated, "the API key was revoked during the upload").into());
     }
     if request.lease_has_ended() {
-        return Err(limit_problem(LimitError::LeaseEnded));
+        return Err(limit_problem(LimitError::LeaseEnded).into());
     }
     Ok(())
-}
-
-fn limit_problem(error: LimitError) -> ApiError {
-    let code = match error {
-        LimitError::Quota { .. } => {
-            let remedies = forge_api::remedy::of_code(FailureCode::BlobQuotaExceeded);
-            return Problem::new(Code::QuotaExceeded, error.to_string()).with_remedies(remedies).into();
-        }
-        LimitError::Attempt { .. } => Code::PayloadTooLarge,
-        LimitError::Contended => Code::RateLimited,
-        LimitError::LeaseEnded => Code::BadSignature,
-    };
-    Problem::new(code, error.to_string()).into()
 }
 
 /// Returns the size of the blob, if the request uses a URL that was signed for one blob.

@@ -2,8 +2,8 @@
 //! tasks displays.
 //!
 //! A caption is a line of JSON after the end of a pickle. Captions are only for display, so a call whose caption is
-//! malformed or cannot be read has empty cells. The fields of a command that its agent could not report in full are read
-//! here too, from the end of its log.
+//! malformed or cannot be read has empty cells. A task's stored fields and the message of its exception are read here
+//! too.
 
 use crate::bodies;
 use crate::handle::Hub;
@@ -12,9 +12,7 @@ use forge_event::{Digest, FailureCode, JobId, ShardIndex};
 use forge_projections::TaskRow;
 use forge_projections::adapter::{Blobs, Fault};
 use forge_projections::jobs::patched_spec;
-use forge_tasks::command::{
-    FIELDS_BYTES_MAX, LAST_LINE_BYTES_MAX, Log, TaskValue, exact_fields, last_line, number_of_field,
-};
+use forge_tasks::command::{FIELDS_BYTES_MAX, Slice, TaskValue, exact_fields, number_of_field};
 use forge_tasks::python::record::HEADER_BYTES;
 use forge_tasks::python::{Source, Spec};
 use serde_json::{Map, Value};
@@ -24,8 +22,6 @@ use std::ops::Range;
 const BUFFER_BYTES: u64 = 16 << 10;
 /// Captions in a larger blob are ignored, because this node may have to fetch all of it.
 const BLOB_BYTES_MAX: u64 = 256 << 20;
-/// The only field of a task whose last line could not be read in full. Its value says why.
-const OMITTED_FIELD: &str = "fields_omitted";
 /// The size in bytes of an offset or a length in the blobs that hold the calls' arguments and return values.
 const WORD_BYTES: u64 = 8;
 
@@ -87,39 +83,15 @@ impl<'a> Captions<'a> {
         Some(arguments)
     }
 
-    /// Returns the fields that a task's agent has not reported exactly, if there are any.
-    pub fn fields(&mut self, row: &TaskRow) -> Option<Map<String, Value>> {
-        let result = bodies::task_result(row)?;
-        match result.value {
-            Some(value) => self.returned(row, value),
-            None => self.printed(result.produced_stdout()?),
-        }
-    }
-
-    /// Returns the JSON object on the last line of a command's log. If that line is too long, or the log has lost its
-    /// start, the only field says so.
-    fn printed(&mut self, log: Log) -> Option<Map<String, Value>> {
-        let end = log.kept.offset + log.kept.bytes;
-        // Twice the limit leaves room for the line break before the line, and for blank lines after it.
-        let tail_bytes = (log.kept.bytes - log.omitted_at).min(2 * LAST_LINE_BYTES_MAX as u64);
-        let source = Source::Blob(log.kept.digest);
-        let omitted = |why: &str| Some(Map::from_iter([(OMITTED_FIELD.into(), why.into())]));
-        let Some(tail) = self.values.read(&source, end - tail_bytes..end) else {
-            return omitted("the log cannot be read");
-        };
-        let line = last_line(tail);
-        if line.len() > LAST_LINE_BYTES_MAX {
-            omitted("the last line exceeds 64 KiB")
-        } else if tail_bytes < log.written_bytes() && line.len() == tail.trim_ascii().len() {
-            omitted("the log has lost the start of the last line")
-        } else {
-            exact_fields(str::from_utf8(line).ok()?)
-        }
+    /// Returns a text that was stored with a task's result, or `None` if it cannot be read.
+    pub fn text(&mut self, Slice { digest, offset, bytes }: Slice) -> Option<String> {
+        Some(String::from_utf8_lossy(self.values.read(&Source::Blob(digest), offset..offset + bytes)?).into_owned())
     }
 
     /// Returns the named fields that summarise a Python call's return value in the table of tasks. Returns `None` if
     /// the call failed, if its job has secrets, or if there is no readable summary.
-    fn returned(&mut self, row: &TaskRow, value: TaskValue) -> Option<Map<String, Value>> {
+    pub fn returned(&mut self, row: &TaskRow) -> Option<Map<String, Value>> {
+        let value = bodies::task_result(row)?.value?;
         let (job, task) = row.ran_as();
         self.load_calls(job, task)?;
         // An agent does not mask secrets in a return value, which includes its caption.

@@ -3,7 +3,7 @@
 use forge_api::dispute::{Product, ProductChange, ProductDifference};
 use forge_event::{Digest, ShardIndex};
 use forge_projections::adapter::{Blobs, Fault};
-use forge_tasks::command::{self, TaskResult};
+use forge_tasks::command::{self, StoredFields, TaskResult};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Describes how two runs of a task ended differently, for example with different exit codes. Returns `None` if they
@@ -59,7 +59,12 @@ fn digests(
             }
         }
         Product::Field => {
-            for (name, value) in result.parsed_fields() {
+            let mut line = result.fields.clone().unwrap_or_default().into_bytes();
+            if let Some(StoredFields { stored, .. }) = result.stored_fields {
+                line.resize(stored.bytes as usize, 0);
+                blobs.read(&stored.digest, stored.offset, &mut line)?;
+            }
+            for (name, value) in command::exact_fields(&String::from_utf8_lossy(&line)).unwrap_or_default() {
                 digests.insert(Some(name), Digest::of(value.to_string().as_bytes()));
             }
         }

@@ -10,6 +10,8 @@ use forge_api::Problem;
 use forge_api::discarded::{DiscardedFiles, DiscardedSummary};
 use forge_api::set_aside::AgentFailure;
 use forge_api::task::{ColumnSource, FailureGroup, TaskColumn, TaskFailure, TaskSummary};
+use forge_projections::EndedAttempt;
+use forge_tasks::command::TaskResult;
 use forge_tasks::command::number;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -53,7 +55,9 @@ fn failure_group(rows: Rows<'_>, group: &Group) -> Result<Option<FailureGroup>, 
         exit_code,
         signal,
         count: group.count,
-        detail: disputes::detail(rows, &row, usize::MAX).unwrap_or(detail),
+        detail: disputes::detail(rows, &row, usize::MAX)
+            .or_else(|| rows.exception(bodies::task_result(&row)))
+            .unwrap_or(detail),
         suggestions: bodies::task_remedies(&row, cause),
         tasks: group.examples.iter().copied().collect(),
     }))
@@ -68,7 +72,7 @@ fn provisional_failures(rows: Rows<'_>, mut shown: BTreeSet<GroupKey>) -> Vec<Ag
             && let Some(failure) = bodies::attempt_failure(ended)
             && shown.insert(group_key(&failure))
         {
-            examples.push(agent_failure(ended, rows.table.host(ended.agent).unwrap_or_default()));
+            examples.push(failure_on(rows, ended, rows.table.host(ended.agent).unwrap_or_default()));
         }
     }
     examples
@@ -82,10 +86,17 @@ fn set_aside(rows: Rows<'_>) -> Result<Vec<AgentFailure>, Problem> {
         let found =
             rows.reader.last_attempt(rows.table.id, excluded.task, |ended| ended.lease.attempt == excluded.attempt);
         if let Some(ended) = found.map_err(unreadable)? {
-            failures.push(agent_failure(&ended, excluded.host.clone()));
+            failures.push(failure_on(rows, &ended, excluded.host.clone()));
         }
     }
     Ok(failures)
+}
+
+/// Describes a failed attempt on the machine `host`, with the message of its exception.
+fn failure_on(rows: Rows<'_>, ended: &EndedAttempt, host: String) -> AgentFailure {
+    let failure = agent_failure(ended, host);
+    let detail = rows.exception(ended.result.as_deref().and_then(TaskResult::decode)).unwrap_or(failure.detail);
+    AgentFailure { detail, ..failure }
 }
 
 /// Returns the columns of a job's table: its parameters, and then its result fields in order of appearance.

@@ -16,14 +16,17 @@ use crate::storage::blobs::{Owner, View as BlobView};
 use forge_adapters::Registry;
 use forge_api::checkpoint::Checkpoint;
 use forge_api::live::LiveUsage;
-use forge_api::task::{Task, TaskOutput, TaskState};
+use forge_api::task::{Task, TaskFailure, TaskOutput, TaskState};
 use forge_api::tree::{FileEntry, InputTree};
 use forge_api::{Code, Problem};
 use forge_event::{AgentId, AttemptNumber, EventIndex, FailureCode, JobId, LeaseId, ShardIndex};
 use forge_projections::adapter::Blobs;
 use forge_projections::jobs::Job;
 use forge_projections::{Adapters, EndedAttempt, RowOutcome, TaskRow, World};
-use forge_tasks::command::{Parameter, TaskList, TaskResult, TreeEntry, manifest, tree_digest};
+use forge_tasks::command::{
+    OMITTED_FIELD, Outcome, Parameter, Slice, TaskList, TaskResult, TreeEntry, exact_fields, manifest, short_fields,
+    tree_digest,
+};
 use forge_tasks::python;
 use serde_json::{Map, Value};
 use std::cell::RefCell;
@@ -160,13 +163,15 @@ impl TaskTable {
                 let plans = table.tasks.as_ref().map(|tasks| TaskPlans::new(table.id, &table.job, tasks, reader));
                 let captions = RefCell::new(Captions::new(&hub, reader, &blobs));
                 let arguments = |job: JobId, task: ShardIndex| captions.borrow_mut().arguments(job, task);
-                let returned = |row: &TaskRow| captions.borrow_mut().fields(row);
+                let returned = |row: &TaskRow| captions.borrow_mut().returned(row);
+                let text = |stored: Slice| captions.borrow_mut().text(stored);
                 let has_caption_gaps = || captions.borrow().has_gaps();
                 Ok(query(Rows {
                     table: &table,
                     plans: plans.as_ref(),
                     read_arguments: &arguments,
-                    read_fields: &returned,
+                    read_returned: &returned,
+                    read_text: &text,
                     has_caption_gaps: &has_caption_gaps,
                     reader,
                     blobs: &blobs,
@@ -227,7 +232,8 @@ pub struct Rows<'a> {
     pub table: &'a TaskTable,
     plans: Option<&'a TaskPlans<'a>>,
     read_arguments: &'a dyn Fn(JobId, ShardIndex) -> Option<Cells>,
-    read_fields: &'a dyn Fn(&TaskRow) -> Option<Cells>,
+    read_returned: &'a dyn Fn(&TaskRow) -> Option<Cells>,
+    read_text: &'a dyn Fn(Slice) -> Option<String>,
     /// Returns whether a read error has left out the arguments or the return value of a Python call. See
     /// [`Captions::has_gaps`].
     pub(super) has_caption_gaps: &'a dyn Fn() -> bool,
@@ -359,19 +365,35 @@ impl<'a> Rows<'a> {
         (self.read_arguments)(job, task).unwrap_or_default()
     }
 
-    /// Returns a task's result fields for display. They are those that its agent has reported, unless its log or the
-    /// summary of its return value has more.
+    /// Returns a task's result fields for display. They are those that its agent has delivered, unless the summary of
+    /// its return value has more.
     pub(super) fn fields(self, entry: &Entry) -> Cells {
         let result = entry.result().unwrap_or_default();
-        let reported = result.parsed_fields();
-        // An agent reports a number that is not finite as `null`.
+        let mut line = result.fields;
+        if let Some(fields) = result.stored_fields {
+            let Some(stored) = (self.read_text)(fields.stored) else {
+                return Cells::from_iter([(OMITTED_FIELD.into(), "they cannot be read".into())]);
+            };
+            if !result.is_stdout_a_log {
+                return exact_fields(&stored).unwrap_or_default();
+            }
+            // Verification has compared only the short form.
+            line = short_fields(&stored);
+        }
+        let reported = line.as_deref().and_then(exact_fields).unwrap_or_default();
+        // In the short form, a number that is not finite is `null`.
         let may_lack_values = reported.is_empty() || reported.values().any(Value::is_null);
         match &entry.row {
-            Some(row) if result.has_unreported_fields || self.table.has_calls() && may_lack_values => {
-                (self.read_fields)(row).unwrap_or(reported)
-            }
+            Some(row) if self.table.has_calls() && may_lack_values => (self.read_returned)(row).unwrap_or(reported),
             _ => reported,
         }
+    }
+
+    /// Describes how a program has failed, with the message of its exception. Returns `None` unless that message is
+    /// stored apart from `result`, and can be read.
+    pub(super) fn exception(self, result: Option<TaskResult>) -> Option<String> {
+        let outcome = Outcome::Raised((self.read_text)(result?.stored_exception?)?);
+        Some(TaskFailure::of_result(TaskResult { outcome, ..TaskResult::default() }).detail)
     }
 
     /// Returns the files that were sent with the job. If a Python job has a working directory, only the files in that
@@ -485,7 +507,8 @@ impl<'a> Rows<'a> {
         if let Some(row) = &entry.row {
             task.assurance = assurance::of(self.table, row);
             task.outputs_withheld = assurance::withholds_outputs(self, row)?;
-            task.detail = disputes::detail(self, row, outputs_max).or(task.detail);
+            task.detail =
+                disputes::detail(self, row, outputs_max).or_else(|| self.exception(entry.result())).or(task.detail);
         } else if self.table.job.withholds_results()
             && self.reader.row(self.table.id, entry.task).map_err(unreadable)?.is_some()
         {

@@ -233,6 +233,12 @@ impl BlobStore {
         fetched
     }
 
+    /// Returns whether a project has this blob, the blob is not private to one user, and this node has its file.
+    pub fn has_local_copy(&self, project: ProjectId, digest: &Digest) -> bool {
+        self.hub.read(|world| world.tenants.blobs().get(project, digest).is_some_and(|blob| !blob.is_private))
+            && self.dir().is_ok_and(|dir| matches!(dir.bytes(digest), Ok(Some(_))))
+    }
+
     /// Writes a small blob to the local directory, and returns its digest. The file is soon deleted again unless the
     /// blob is recorded in the log with `record`.
     ///

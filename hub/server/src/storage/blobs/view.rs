@@ -93,14 +93,6 @@ impl<'h> View<'h> {
         Ok(())
     }
 
-    /// Returns whether the project has this blob, the blob is not private to one user, and this node has its file.
-    pub fn has_local_copy(&self, digest: &Digest) -> bool {
-        self.store
-            .hub
-            .read(|world| world.tenants.blobs().get(self.project, digest).is_some_and(|blob| !blob.is_private))
-            && self.store.dir().is_ok_and(|dir| matches!(dir.bytes(digest), Ok(Some(_))))
-    }
-
     /// Writes and replicates a blob that the caller is about to record. Keep the reservation until then.
     ///
     /// # Errors
