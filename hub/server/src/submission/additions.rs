@@ -44,7 +44,7 @@ impl Submitter<'_> {
         self.catch_up(&draft).await?;
         let mut validated = self.validate(draft, Some(id)).await?;
         variables::hide(&self, &mut validated).await?;
-        pickles::store(&self, &mut validated).await?;
+        pickles::store(&self, &mut validated, Some(id)).await?;
         let fact = self.plan_addition(id, job, wanted.first, validated).await?;
 
         let tasks = AddedTasks { first: fact.first, count: fact.count };

@@ -138,7 +138,7 @@ impl Submitter<'_> {
             self.check_plan(&validated, &expected).await?;
         }
         variables::hide(self, &mut validated).await?;
-        pickles::store(self, &mut validated).await?;
+        pickles::store(self, &mut validated, None).await?;
         let committed = match early_plan::prepare(self, &validated).await {
             Some(planned) => planned.commit(self.requester).await?,
             None => self.commit_unplanned(validated.fact).await?,

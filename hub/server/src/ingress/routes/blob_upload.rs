@@ -15,7 +15,7 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use forge_api::blob::{IMPLICIT_HEADER, JOIN_HEADER, PART_HEADER, PARTS_MAX, SIZE_HEADER, StoredBlob};
 use forge_api::{Code, Problem, file};
-use forge_event::{BlobRecorded, Digest, FailureCode};
+use forge_event::{BlobRecorded, Digest};
 use forge_projections::tenants::Project;
 use forge_projections::{CommandError, Rejection};
 use futures::{Stream, StreamExt};
