@@ -127,10 +127,10 @@ class InputFilter:
         self._rules: dict[tuple[Path, str], list[tuple[int, _Rule]]] = {}
         self._is_behind_link = functools.cache(_is_behind_link)
 
-    def check(self, path: Path, root: Path, default: str | None = None) -> str | None:
+    def check(self, path: Path, root: Path) -> str | None:
         """Return why an entry of the folder `root` is not sent, if it is not."""
-        reason = self.check_name(path, default)
-        return (self._check_target(path, root) if reason in (None, default, SUSPICIOUS) else None) or reason
+        reason = self.check_name(path)
+        return (self._check_target(path, root) if reason in (None, SUSPICIOUS) else None) or reason
 
     def check_match(self, match: str, pattern: str) -> str | None:
         """Return why a pattern's match is not sent. Components that the pattern spells out count as named."""
@@ -159,8 +159,8 @@ class InputFilter:
         rules = (self._rule_for(step, IGNORE_FILE) for step in (path, *filter(Path.is_symlink, path.parents)))
         return SUSPICIOUS if is_doubtful and not any(rule and rule.is_negated for rule in rules) else None
 
-    def check_name(self, path: Path, default: str | None = None) -> str | None:
-        """Return why a path is left out, if it is. Only a `.forgeignore` can override the `default` reason."""
+    def check_name(self, path: Path) -> str | None:
+        """Return why a path is left out, if it is."""
         if reason := well_known(path):
             return reason
         if rule := self._rule_for(path, IGNORE_FILE):
@@ -172,8 +172,8 @@ class InputFilter:
         if suggests_secret(path.name) or (has_contents and holds_private_key(path)):
             return SUSPICIOUS
         if self._repository and (rule := self._rule_for(path, GIT_IGNORE_FILE)) and not rule.is_negated:
-            return default or GIT_IGNORE_FILE
-        return default
+            return GIT_IGNORE_FILE
+        return None
 
     def _rule_for(self, path: Path, file: str) -> _Rule | None:
         if not (rules := self._rules_in(path.parent, file)):

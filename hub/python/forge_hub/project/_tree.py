@@ -33,7 +33,7 @@ Node = File | Placeholder | None
 class _Absence(InputFilter):
     """Says only why an entry is not even listed, for which no file has to be read."""
 
-    def check_name(self, path: Path, default: str | None = None) -> str | None:
+    def check_name(self, path: Path) -> str | None:
         # Each search for entry points would open the metadata of an editable install, which workers have elsewhere.
         if os.path.isdir(path):
             return GENERATED if path.suffix == ".egg-info" else super().check_name(path)
