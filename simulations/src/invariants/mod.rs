@@ -19,6 +19,7 @@ mod credits_paid_once;
 pub mod decisive_results_are_confirmed;
 mod dependencies_are_met;
 mod earnings_within_payments;
+mod erasable_data_stays_out_of_the_log;
 mod every_job_ends;
 mod failures_are_corroborated;
 mod files_match_blobs;
@@ -199,6 +200,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(replicas_agree::ReplicasAgree),
         Box::new(batch_is_reproducible::BatchIsReproducible),
         Box::new(decisive_results_are_confirmed::DecisiveResultsAreConfirmed::default()),
+        Box::new(erasable_data_stays_out_of_the_log::ErasableDataStaysOutOfTheLog::default()),
         Box::new(files_stay_with_allowed_providers::FilesStayWithAllowedProviders::default()),
         Box::new(quarantined_results_are_confirmed::QuarantinedResultsAreConfirmed::default()),
         Box::new(answers_name_their_question::AnswersNameTheirQuestion::default()),

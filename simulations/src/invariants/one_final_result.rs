@@ -42,7 +42,7 @@ impl OneFinalResult {
             }
             Event::JobReduced(e) => {
                 ensure(!self.ended.contains(&e.job), || format!("{} was reduced after its end", e.job))?;
-                let fits = e.document.as_ref().is_some_and(|bytes| Digest::of(bytes) == e.digest);
+                let fits = e.document.as_ref().is_none_or(|bytes| Digest::of(bytes) == e.digest);
                 ensure(fits, || format!("result of {} does not match its digest", e.job))
             }
             Event::JobSucceeded(e) => {
