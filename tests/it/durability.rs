@@ -141,7 +141,7 @@ async fn damage_is_repaired_from_a_peer_or_else_reported_with_its_jobs() {
     let mut cluster = LocalCluster::start_three().await;
     cluster.start_command_agents(1, 1).await;
     let client = cluster.client_of("n1");
-    let script = r#"seq 120000 > out; echo dose=$((999 + 1)) >> out; echo '{"total": '$((999 + 1))}"#;
+    let script = "seq 120000 > out; echo dose=$((999 + 1)) >> out; echo total=$((999 + 1)); touch spare$((999 + 1))";
     let job = Job::submit(&client, command(script, 1)).await;
     job.result(&client).await;
     let task = format!("/v1/jobs/{}/tasks/0", job.id);
@@ -152,19 +152,19 @@ async fn damage_is_repaired_from_a_peer_or_else_reported_with_its_jobs() {
         assert_eq!(rot(&blobs[0], b"dose=1000"), 1);
         assert!(client.send(Method::GET, &file, &[("range", range)], None).await.is(206).bytes == whole[first..]);
     }
-    assert_eq!(rot(&blobs[0], b"total\": 1000"), 1);
-    assert_eq!(client.get(&format!("{task}/log")).await.is(200).text("data"), "{\"total\": 1000}\n");
+    assert_eq!(rot(&blobs[0], b"total=1000"), 1);
+    assert_eq!(client.get(&format!("{task}/log")).await.is(200).text("data"), "total=1000\n");
 
     cluster.drain_node("n2").await;
-    assert!(rot(format!("{}/jobs.redb", cluster.data_dir("n2")), b"total\": 1000") > 0);
+    assert!(rot(format!("{}/jobs.redb", cluster.data_dir("n2")), b"spare1000") > 0);
     cluster.start_node("n2").await;
-    let total = until("the row is repaired", async || {
-        cluster.client_of("n2").get(&task).await.json()["fields"]["total"].as_u64()
+    let name = until("the row is repaired", async || {
+        cluster.client_of("n2").get(&task).await.json()["discarded"]["names"][0].as_str().map(String::from)
     });
-    assert_eq!(total.await, 1000);
+    assert_eq!(name.await, "spare1000");
 
     tolerates_one(&client).await;
-    assert_eq!(blobs.map(|folder| rot(folder, b"total\": 1000")), [1; 3]);
+    assert_eq!(blobs.map(|folder| rot(folder, b"total=1000")), [1; 3]);
     assert_eq!(client.get(&file).await.is(404).problem(), "blob_lost");
     assert_eq!(client.get("/v1/cluster").await.json()["damage"]["lost"][0]["jobs"], json!([job.id]));
     client.delete(&format!("/v1/jobs/{}", job.id)).await.is(204);

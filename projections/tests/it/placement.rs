@@ -31,6 +31,8 @@ impl Fixture {
         let project = hub.project(1, None);
         hub.issue(project, 50_000_000);
         let provider = hub.provider();
+        let consent = hub.api_fact(forge_event::ProjectConsentSet { project, provider, is_allowed: true });
+        hub.batch(vec![consent]).unwrap();
         let agents: Vec<AgentId> = capabilities.iter().map(|_| hub.agent(provider)).collect();
         for (agent, capabilities) in agents.iter().zip(capabilities) {
             let joined = hub.joined(*agent, NodeId(1), 2, capabilities.clone());

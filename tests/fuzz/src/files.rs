@@ -12,7 +12,9 @@ use std::path::{Component, Path};
 /// The files of an accepted manifest lie within their blobs, stay inside the task's folder, and do not collide.
 pub fn manifest(input: &Input<'_>) -> bool {
     if !input.submit("command", &json!({"argv": ["true"], "inputs": FUZZED})) {
-        return input.submit("climate_pca", &json!({"manifest": FUZZED, "weights": "none", "modes": 1}));
+        // There is only one valid file to list, and it may be listed several times.
+        let spec = json!({"manifest": FUZZED, "weights": "none", "modes": 1, "waive": ["repeated_samples"]});
+        return input.submit("climate_pca", &spec);
     }
     let files: Vec<InputFile> =
         forge_tasks::command::manifest::load(&FUZZED, input).expect("the manifest was accepted");

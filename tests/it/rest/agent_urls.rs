@@ -22,7 +22,7 @@ struct Leased {
 
 async fn lease(cluster: &mut LocalCluster) -> Leased {
     let client = cluster.client();
-    let token = cluster.agent_token(&cluster.provider().await).await;
+    let token = cluster.agent_token(&allowed_provider(cluster).await).await;
     let (_, dir) = cluster.enrol(&token).await;
     let id = forge_agent::Stored::load(&dir).expect("the agent is enrolled").agent.to_string();
     let agent = ManualAgent::connect(&dir, 1).await;
@@ -50,14 +50,18 @@ async fn upload(node: &Client, access: &BlobAccess, output: &[u8]) -> Response {
     node.with_key("").try_send(Method::PUT, &path, &[], Some(output.to_vec())).await.expect("a response")
 }
 
-async fn agent_for_tasks(cluster: &mut LocalCluster) -> ManualAgent {
+async fn allowed_provider(cluster: &LocalCluster) -> String {
     let provider = cluster.provider().await;
     cluster
         .client()
         .send(Method::PUT, &format!("/v1/projects/{PROJECT}/providers/{provider}"), &[], None)
         .await
         .is(200);
-    let (_, dir) = cluster.enrol(&cluster.agent_token(&provider).await).await;
+    provider
+}
+
+async fn agent_for_tasks(cluster: &mut LocalCluster) -> ManualAgent {
+    let (_, dir) = cluster.enrol(&cluster.agent_token(&allowed_provider(cluster).await).await).await;
     ManualAgent::connect_for_commands(&dir, PROJECT).await
 }
 

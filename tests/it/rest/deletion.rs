@@ -51,8 +51,8 @@ async fn deleted_job_takes_only_its_own_files_and_leaves_the_ledger_intact() {
     let result = first.result(&client).await;
     second.result(&client).await;
     let outputs = list(&client, &format!("/v1/blobs?job={}", first.id)).await;
-    assert_eq!((outputs.len(), &outputs[0]["jobs"]), (1, &json!([first.id, second.id])), "{outputs:?}");
-    assert_eq!(used_blobs(&client).await, 2, "the tile that both jobs wrote is gone");
+    assert_eq!((outputs.len(), &outputs[0]["jobs"]), (2, &json!([first.id, second.id])), "{outputs:?}");
+    assert_eq!(used_blobs(&client).await, 3, "the tile that both jobs wrote is gone");
     let output_path = format!("/v1/blobs/{}", outputs[0]["digest"].as_str().expect("a digest"));
     client.delete(&output_path).await.is(409);
     let statement = async || client.get("/v1/ledger/statements").await.is(200).json()["entries"].clone();

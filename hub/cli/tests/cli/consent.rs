@@ -17,7 +17,7 @@ fn dev_hub_gives_a_task_the_whole_machine_and_has_a_second_agent_only_for_verifi
     let allowed = home.json(&["project", "show", "demo"])["allowed_providers"].clone();
     let provider = allowed[0].as_str().expect("a provider is allowed");
     let changed = home.json(&["project", "set", "demo", "--disallow-provider", "dev 1"]);
-    assert_eq!(changed["allowed_providers"], json!([allowed[1]]));
+    assert_eq!(changed["allowed_providers"], json!(allowed.as_array().expect("a list")[1..]));
     home.run(&["run", "--", "true"]).and_error("forge project set demo --allow-provider 'dev 1'");
     assert_eq!(home.json(&["project", "set", &project, "--allow-provider", provider])["allowed_providers"], allowed);
 }

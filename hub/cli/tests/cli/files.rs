@@ -107,7 +107,7 @@ fn output_stays_on_its_agent_until_its_job_is_deleted() {
 #[test]
 fn corrupt_row_is_rebuilt_from_the_log_and_a_corrupt_cache_from_the_hub() {
     let (home, dev) = start(&[("dose", "dose=1000")]);
-    forge(&home, "run --input dose", r#"printf '{"m":"%s%s"}' CANA RY3"#).with(0);
+    forge(&home, "run --input dose", "touch CANARY$((1 + 2))").with(0);
     dev.stop_with("-TERM");
     shell(
         &home,
@@ -118,7 +118,7 @@ fn corrupt_row_is_rebuilt_from_the_log_and_a_corrupt_cache_from_the_hub() {
     dev.line();
     forge(&home, "backup create backups", "").with(0);
     forge(&home, "backup verify backups", "").with(0);
-    assert_eq!(first_task(&home)["fields"]["m"], "CANARY3");
+    assert_eq!(first_task(&home)["discarded"]["names"][0], "CANARY3");
     assert_eq!(forge(&home, "run --input dose -- cat dose", "").with(0).stdout, "dose=1000");
 }
 

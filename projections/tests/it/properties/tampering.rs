@@ -191,7 +191,8 @@ fn replay_trusts_only_checks_that_read_blobs() {
         hub.batch(vec![joined]).unwrap();
         let digest = Digest::of(b"an input");
         let blob = hub.api_fact(BlobRecorded { project, digest, bytes: 8, ..BlobRecorded::default() });
-        hub.batch(vec![blob]).unwrap();
+        let opened = hub.api_fact(forge_event::ProjectOpened { project, is_open: true });
+        hub.batch(vec![blob, opened]).unwrap();
         let mut submission = Hub::submission(project, 1);
         submission.spec = format!("{{\"shards\":1,\"input\":\"{digest}\"}}").into_bytes();
         submission.inputs = vec![digest];
