@@ -149,8 +149,6 @@ def test_large_seed_survives_a_client_that_has_only_doubles(api, small):
     as_doubles = json.loads(json.dumps(job["request"]), parse_int=float)
     again = api.run(as_doubles)
     assert (again["request"], again["result"]["digest"]) == (job["request"], job["result"]["digest"])
-    of_previous_release = api.get(f"/v1/jobs/{job['id']}", {"Forge-Version": "0.3.0; format=3"})
-    assert of_previous_release.json["request"]["spec"]["seed"] == seed
 
 
 def test_watch_reports_progress_and_ends_with_the_job(api):

@@ -28,13 +28,6 @@ pub fn check(headers: &HeaderMap, rest: &RestState) -> Result<Option<Version>, P
     Ok(Some(client))
 }
 
-/// Returns whether a request is from a client of release 0.3, which reads a job's seed only as a number.
-pub fn is_release_0_3(headers: &HeaderMap) -> bool {
-    const FORMAT_OF_0_3: u8 = 3;
-    let client = headers.get(response::VERSION).and_then(|value| parse_header(value.to_str().ok()?));
-    client.is_some_and(|client| client.format == FORMAT_OF_0_3)
-}
-
 /// Adds both versions to a problem that may be due to the client being newer than the hub.
 pub fn explain(problem: &mut Problem, client: Version, rest: &RestState) {
     let hub = Version::with_format(rest.hub.format());

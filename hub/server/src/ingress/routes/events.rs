@@ -1,7 +1,6 @@
 //! Events, as pages or as server-sent event streams.
 
 use crate::handle::horizon;
-use crate::ingress::client_version;
 use crate::ingress::event_stream::{self, EventFilter, EventStream};
 use crate::ingress::pagination::{Direction, PageRequest};
 use crate::ingress::request::ApiRequest;
@@ -67,12 +66,10 @@ pub async fn all(request: ApiRequest) -> ApiResult {
 }
 
 /// Returns whether the response should include the event fields that the hub has to compute by replaying the log. They
-/// are left out if the request has `Prefer: return=minimal`, or comes from a client of release 0.3, which does not
-/// expect them.
+/// are left out if the request has `Prefer: return=minimal`.
 fn wants_replay(request: &ApiRequest) -> bool {
     let mut preferences = request.headers.get_all("prefer").iter().filter_map(|value| value.to_str().ok());
-    let prefers_minimal = preferences.any(|preference| preference.contains(WITHOUT_REPLAY));
-    !prefers_minimal && !client_version::is_release_0_3(&request.headers)
+    !preferences.any(|preference| preference.contains(WITHOUT_REPLAY))
 }
 
 /// Responds with the matching events after `start`: as a stream or as a page, depending on `Accept`.

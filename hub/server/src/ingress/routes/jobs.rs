@@ -1,6 +1,5 @@
 //! Submitting and reading jobs.
 
-use crate::ingress::client_version;
 use crate::ingress::job_stream;
 use crate::ingress::long_poll::LongPoll;
 use crate::ingress::request::ApiRequest;
@@ -103,9 +102,7 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
         submitted["spec"]["env"] = env;
     }
 
-    if !client_version::is_release_0_3(&request.headers) {
-        job.quote_large_integers();
-    }
+    job.quote_large_integers();
 
     // The ETag changes only with the log, so that `If-Match` works on a running job. It therefore misses progress,
     // which is not logged. Ignore the conditional headers for a running job, so that it never gets a 304.
