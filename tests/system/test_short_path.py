@@ -34,8 +34,8 @@ class GatedDisk(Cluster):
         (self.folder / "permit").touch()
         return list(wait_until(lambda: self.events_after(last_index), "a commit"))
 
-    def count_commits(self, action: Callable[[], object], awaited: str) -> int:
-        """Count the commits up to the `awaited` event. `action` must wait for those, and for no other sync."""
+    def count_commits(self, action: Callable[[], object], awaited: str, blob_count: int = 0) -> int:
+        """Count the commits up to the `awaited` event. `action` must wait only for those, and for some new blobs."""
         # The first time, there are files to upload.
         action()
         self.forge("job wait last")
@@ -57,7 +57,7 @@ class GatedDisk(Cluster):
         count = len({event["batch"] for event in exported if event.get("index") in indices})
         # With fewer syncs, the job would have run or its value been reported before it was durable.
         assert synced.count("raft.journal") >= count
-        assert "/blobs" not in synced
+        assert synced.count("/blobs/incoming/") == blob_count
         return count
 
 
@@ -72,7 +72,7 @@ def gated() -> Iterator[GatedDisk]:
         yield cluster
 
 
-def test_call_waits_for_two_commits(gated: GatedDisk, tmp_path: Path) -> None:
+def test_call_waits_for_three_commits(gated: GatedDisk, tmp_path: Path) -> None:
     # Calls get a listing of the current folder, and that of the cluster keeps changing.
     os.chdir(tmp_path)
     with forge_hub.Client() as hub:
@@ -80,7 +80,8 @@ def test_call_waits_for_two_commits(gated: GatedDisk, tmp_path: Path) -> None:
         def call() -> None:
             assert hub.options(packages=False).submit(abs, -1).result() == 1
 
-        assert gated.count_commits(call, "result.accepted") == 2
+        # The value has to be erasable, so it is stored and recorded as a blob before its result.
+        assert gated.count_commits(call, "result.accepted", blob_count=1) == 3
 
 
 def test_command_waits_for_three_commits(gated: GatedDisk) -> None:

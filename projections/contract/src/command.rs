@@ -65,6 +65,9 @@ pub enum Command {
 /// can be committed together.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct EarlyPlan {
+    /// The blobs that the hub has stored on the client's behalf, and that the job's spec refers to. They are recorded
+    /// before the job, as uploads of its API key.
+    pub uploads: Vec<BlobRecorded>,
     /// The blobs that the job's manifest refers to.
     pub inputs: Vec<Digest>,
     /// The blobs that planning has written.
@@ -75,7 +78,7 @@ pub struct EarlyPlan {
 }
 
 impl EarlyPlan {
-    /// Returns the facts that the planner would have committed for `job`, in order.
+    /// Returns the facts that the planner would have committed for `job`, in order. They follow the job.
     pub fn into_facts(self, job: JobId) -> Vec<Fact> {
         let mut facts = Vec::new();
         if !self.inputs.is_empty() {

@@ -9,8 +9,8 @@ use crate::handle::CommandResult;
 use forge_event::limits::BATCH_FACT_BYTES_MAX;
 use forge_event::{
     AgentEnrolled, AgentId, AgentJoined, AttemptLogged, Clocks, Digest, DurationMs, Elapsed, Epoch, EventBatch,
-    EventIndex, Fact, Head, JobId, LeaseId, NodeAdmitted, RecordedResult, Runs, ShardReportedFailed, Timestamp,
-    Version, codec,
+    EventIndex, Fact, Head, JobId, LeaseId, NodeAdmitted, RecordedResult, RequestOrigin, Runs, ShardReportedFailed,
+    Timestamp, Version, codec,
 };
 use forge_projections::command::EarlyPlan;
 use forge_projections::{
@@ -187,6 +187,11 @@ impl<T> BatchBuilder<T> {
         };
         if let Some(committed) = self.find_earlier_response(&fact, at) {
             return self.respond_after_commit(token, committed.map_err(Into::into));
+        }
+        for blob in early_plan.iter().flat_map(|plan| &plan.uploads) {
+            let origin = fact.origin.map(|origin| RequestOrigin { key: origin.key, ..RequestOrigin::default() });
+            // If a blob is rejected, so is the job that refers to it.
+            let _ = self.apply_fact(Fact { origin, event: blob.clone().into() }, at, adapters);
         }
         match self.apply_fact(fact, at, adapters) {
             Ok(index) => {

@@ -44,7 +44,12 @@ impl Submitter<'_> {
         self.catch_up(&draft).await?;
         let mut validated = self.validate(draft, Some(id)).await?;
         variables::hide(&self, &mut validated).await?;
-        pickles::store(&self, &mut validated, Some(id)).await?;
+        let mut pickles = pickles::take(&self, &mut validated)?;
+        // Recording a blob keeps it for one more job. If this job has it already, the blob would outlive the job.
+        self.requester.hub.read(|world| {
+            pickles.retain(|pickle| !world.tenants.blobs().is_referenced_by(job.project, &pickle.blob.digest, id));
+        });
+        pickles::store(&self, pickles).await?;
         let fact = self.plan_addition(id, job, wanted.first, validated).await?;
 
         let tasks = AddedTasks { first: fact.first, count: fact.count };

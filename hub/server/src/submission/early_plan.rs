@@ -1,10 +1,12 @@
-//! Plans a small job while it is being submitted, so that one batch has the job, its plan and its first assignments.
+//! Plans a small job while it is being submitted, so that one batch has the job, its pickles, its plan and its first
+//! assignments.
 //!
 //! This only saves time, and changes no outcome. If anything prevents planning early, here or on the leader, the job is
 //! committed without a plan, and the planner handles it like any other job.
 
 use super::Submitter;
 use super::inputs::{DraftBlobs, Validated};
+use super::pickles::Pickle;
 use super::references::failure;
 use crate::budget::Meter;
 use crate::requester::Requester;
@@ -33,7 +35,7 @@ pub struct Planned {
 
 /// Plans a job before it is committed, if it is small and depends on no other job. Returns `None` if the job has to be
 /// left to the planner.
-pub async fn prepare(submitter: &Submitter<'_>, validated: &Validated) -> Option<Planned> {
+pub async fn prepare(submitter: &Submitter<'_>, validated: &Validated, pickles: &[Pickle]) -> Option<Planned> {
     let Validated { adapter, fact, listed, task_count } = validated;
     let adapter = adapter.tasks()?;
     let is_small =
@@ -50,15 +52,20 @@ pub async fn prepare(submitter: &Submitter<'_>, validated: &Validated) -> Option
     }
 
     let store = submitter.requester.blobs.clone();
+    let pickles = pickles.to_vec();
     let project = fact.project;
     let spec = fact.spec.clone();
     let inputs = Vec::from_iter(listed.iter().copied().filter(|digest| !fact.inputs.contains(digest)));
     let submission = Fact { origin: Some(submitter.origin), event: fact.clone().into() };
     let work = move |view: View<'_>, meter: &Meter| {
         let blobs = DraftBlobs::new(&hub, project, &view, BLOB_BYTES_MAX);
+        for Pickle { blob, contents } in &pickles {
+            blobs.written.borrow_mut().insert(blob.digest, (blob.bytes, contents.clone()));
+        }
         let Ok(plan) = adapter.plan_with_files(&spec, Vec::new(), &meter.watch(&blobs)) else { return Ok(None) };
         let task_count = plan.shard_count as u32;
-        let mut plan = EarlyPlan { inputs: inputs.clone(), blobs: Vec::new(), task_count, body: plan.body };
+        let mut plan =
+            EarlyPlan { uploads: Vec::new(), inputs: inputs.clone(), blobs: Vec::new(), task_count, body: plan.body };
         let written = blobs.written.take();
         let fits_batch = codec::encoded_len(&(&submission, &plan)) <= INLINE_BYTES_MAX;
         if !fits_batch || written.values().any(|(bytes, _)| *bytes > BLOB_BYTES_MAX as u64) {
@@ -68,12 +75,19 @@ pub async fn prepare(submitter: &Submitter<'_>, validated: &Validated) -> Option
         let mut stored = Vec::new();
         for (digest, (bytes, contents)) in written {
             let is_reused = store.has_local_copy(project, &digest);
+            match pickles.iter().find(|pickle| pickle.blob.digest == digest) {
+                Some(pickle) => plan.uploads.push(BlobRecorded { is_reused, ..pickle.blob.clone() }),
+                None => {
+                    if !is_reused {
+                        // Store nothing for a job that is going to be rejected, because no quota would count it.
+                        hub.read(|world| world.admit(&submission, world.at, hub.adapters()))?;
+                    }
+                    plan.blobs.push(BlobRecorded { project, digest, bytes, is_reused, ..BlobRecorded::default() });
+                }
+            }
             if !is_reused {
-                // Store nothing for a job that is going to be rejected, because no quota would count it.
-                hub.read(|world| world.admit(&submission, world.at, hub.adapters()))?;
                 stored.push(view.store_unrecorded(contents).map_err(|fault| failure("/spec", fault))?);
             }
-            plan.blobs.push(BlobRecorded { project, digest, bytes, is_reused, ..BlobRecorded::default() });
         }
         Ok(Some(Planned { command: Command::SubmitPlanned(submission.clone(), plan.into()), stored }))
     };

@@ -138,10 +138,18 @@ impl Submitter<'_> {
             self.check_plan(&validated, &expected).await?;
         }
         variables::hide(self, &mut validated).await?;
-        pickles::store(self, &mut validated, None).await?;
-        let committed = match early_plan::prepare(self, &validated).await {
-            Some(planned) => planned.commit(self.requester).await?,
-            None => self.commit_unplanned(validated.fact).await?,
+        let pickles = pickles::take(self, &mut validated)?;
+        let early = match early_plan::prepare(self, &validated, &pickles).await {
+            Some(planned) => Some(planned.commit(self.requester).await),
+            None => None,
+        };
+        let committed = match early {
+            // A pickle is missing if the leader has not recorded it, as when its last job has just been deleted.
+            Some(outcome) if !outcome.as_ref().is_err_and(|problem| problem.code == Code::BlobMissing) => outcome?,
+            _ => {
+                pickles::store(self, pickles).await?;
+                self.commit_unplanned(validated.fact).await?
+            }
         };
         // The leader may recognise a repeated request that this node did not, because this node had not applied the
         // original yet.

@@ -5,83 +5,73 @@ use super::{Submitter, replace_spec};
 use crate::records::blobs::{limit_problem, storage_problem};
 use crate::storage::blobs::{BlobError, Writer};
 use forge_api::Problem;
-use forge_event::{BlobRecorded, Digest, JobId, ProjectId, RequestOrigin};
+use forge_event::{BlobRecorded, Digest, RequestOrigin};
 use forge_projections::{CommandError, Rejection};
 use forge_tasks::python::{self, Source};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-/// The fields of a spec that hold pickles.
-#[derive(Deserialize)]
-struct Pickles {
-    function: Source,
-    items: Source,
+/// A pickle that has been taken out of a spec, and has yet to be stored.
+#[derive(Clone)]
+pub(super) struct Pickle {
+    pub blob: BlobRecorded,
+    pub contents: Vec<u8>,
 }
 
-/// Moves the pickles that are inline in a validated submission into blobs. `open_job` is the job that the
-/// submission adds tasks to.
+/// Replaces the pickles that are inline in a validated submission with the digests of blobs, and returns those blobs.
+///
+/// # Errors
+/// If the adapter rejects the new spec.
+pub(super) fn take(submitter: &Submitter<'_>, validated: &mut Validated) -> Result<Vec<Pickle>, Problem> {
+    let fact = &mut validated.fact;
+    let mut pickles = Vec::new();
+    if fact.kind != python::KIND {
+        return Ok(pickles);
+    }
+    let mut spec: Value = serde_json::from_slice(&fact.spec).expect("a checked spec is JSON");
+    for field in ["function", "items"] {
+        let Ok(Source::Inline { bytes: mut contents }) = Source::deserialize(&spec[field]) else { continue };
+        // The salt keeps anyone from checking a guess against the digest in the log. Colleagues can read the blob, so
+        // each pickle has a salt of its own. Repeated calls of one function still share a blob.
+        contents.extend(blake3::keyed_hash(&submitter.salt.0, &contents).as_bytes());
+        let blob = BlobRecorded {
+            project: fact.project,
+            digest: Digest::of(&contents),
+            bytes: contents.len() as u64,
+            name: Some(field.into()),
+            is_implicit: true,
+            ..BlobRecorded::default()
+        };
+        spec[field] = json!(blob.digest);
+        // Recording a blob keeps it for one more job, so recording it twice would keep it after this job is deleted.
+        if pickles.iter().all(|other: &Pickle| other.blob.digest != blob.digest) {
+            pickles.push(Pickle { blob, contents });
+        }
+    }
+    replace_spec(fact, validated.adapter, &spec)?;
+    Ok(pickles)
+}
+
+/// Stores and records pickles at the same time, so that they can share a batch of the log.
 ///
 /// # Errors
 /// If the project's blob quota has no room for them, or any error from the blob store.
-pub(super) async fn store(
-    submitter: &Submitter<'_>,
-    validated: &mut Validated,
-    open_job: Option<JobId>,
-) -> Result<(), Problem> {
-    let fact = &mut validated.fact;
-    if fact.kind != python::KIND {
-        return Ok(());
-    }
-    let mut spec: Value = serde_json::from_slice(&fact.spec).expect("a checked spec is JSON");
-    let Pickles { function, items } = Pickles::deserialize(&spec).expect("a checked spec has both pickles");
-    // The two blobs are recorded at the same time, so that they can share a batch of the log.
-    let (function, items) = futures::try_join!(
-        blob_of(submitter, fact.project, open_job, "function", function),
-        blob_of(submitter, fact.project, open_job, "items", items)
-    )?;
-    spec["function"] = json!(function);
-    spec["items"] = json!(items);
-    replace_spec(fact, validated.adapter, &spec)
+pub(super) async fn store(submitter: &Submitter<'_>, pickles: Vec<Pickle>) -> Result<(), Problem> {
+    futures::future::try_join_all(pickles.into_iter().map(|pickle| store_one(submitter, pickle))).await.map(drop)
 }
 
-/// Returns the blob that holds a pickle, after storing it if the pickle is inline.
-async fn blob_of(
-    submitter: &Submitter<'_>,
-    project: ProjectId,
-    open_job: Option<JobId>,
-    name: &str,
-    source: Source,
-) -> Result<Digest, Problem> {
-    let mut contents = match source {
-        Source::Blob(digest) => return Ok(digest),
-        Source::Inline { bytes } => bytes,
-    };
-    // The salt keeps anyone from checking a guess against the digest in the log. Colleagues can read the blob, so each
-    // pickle has a salt of its own. Repeated calls of one function still share a blob.
-    contents.extend(blake3::keyed_hash(&submitter.salt.0, &contents).as_bytes());
-    let digest = Digest::of(&contents);
-    // Recording a blob keeps it for one more job. If that job has it already, the blob would outlive the job.
-    let is_held =
-        |job| submitter.requester.hub.read(|world| world.tenants.blobs().is_referenced_by(project, &digest, job));
-    if open_job.is_some_and(is_held) {
-        return Ok(digest);
-    }
-    let bytes = contents.len() as u64;
-    let name = Some(name.into());
-    let blob = BlobRecorded { project, digest, bytes, name, is_implicit: true, ..BlobRecorded::default() };
+async fn store_one(submitter: &Submitter<'_>, Pickle { blob, contents }: Pickle) -> Result<(), Problem> {
     let by = Some(RequestOrigin { key: Some(submitter.requester.key), ..RequestOrigin::default() });
-
     let store = &submitter.requester.blobs;
-    if store.has_local_copy(project, &digest) {
+    if store.has_local_copy(blob.project, &blob.digest) {
         match store.reuse(by, blob.clone()).await {
             // The last job that used the blob has just been deleted.
             Err(BlobError::Record(CommandError::Rejected(Rejection::NotFound(_)))) => {}
-            reused => return reused.map(|_| digest).map_err(storage_problem),
+            reused => return reused.map(drop).map_err(storage_problem),
         }
     }
-    let mut reservation = store.reserve(project, Writer::Hub(None));
-    reservation.grow_to(bytes).map_err(limit_problem)?;
+    let mut reservation = store.reserve(blob.project, Writer::Hub(None));
+    reservation.grow_to(blob.bytes).map_err(limit_problem)?;
     store.write(contents).await.map_err(storage_problem)?;
-    store.record(by, blob).await.map_err(storage_problem)?;
-    Ok(digest)
+    store.record(by, blob).await.map(drop).map_err(storage_problem)
 }
