@@ -288,6 +288,11 @@ impl TaskFailure {
         TaskFailure { cause, exit_code: None, signal: None, detail: one_line(detail) }
     }
 
+    /// Describes a Python exception, given its type and message.
+    pub fn raised(summary: &str) -> TaskFailure {
+        TaskFailure::new(Cause::Exception, &format!("raised {summary}"))
+    }
+
     /// Describes the result of an attempt that has failed.
     pub fn of_result(result: TaskResult) -> TaskFailure {
         let failure = TaskFailure::new;
@@ -303,7 +308,7 @@ impl TaskFailure {
                 let detail = format!("killed by signal {signal}{}", name.unwrap_or_default());
                 TaskFailure { signal: Some(signal), ..failure(Cause::Signal, &detail) }
             }
-            Outcome::Raised(summary) => failure(Cause::Exception, &format!("raised {summary}")),
+            Outcome::Raised(summary) => TaskFailure::raised(&summary),
             Outcome::NoReturn => failure(Cause::Exit, "the Python worker ended before the function had returned"),
             Outcome::Timeout => {
                 failure(Cause::Timeout, &format!("stopped at its time limit, after {}", span(result.duration_ms)))

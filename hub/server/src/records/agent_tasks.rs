@@ -10,6 +10,7 @@ use super::tasks::running_task;
 use super::{Snapshot, on_thread};
 use crate::bodies;
 use crate::retired::Reader;
+use crate::storage::blobs::BlobStore;
 use forge_api::Problem;
 use forge_api::agent_tasks::{AgentTasks, FailedAttempt, RunningTask};
 use forge_event::{AgentId, Event, EventIndex, JobId, Phase, ProjectId, Run, Runs, ShardIndex};
@@ -33,6 +34,7 @@ const FAILURES_MAX: usize = 10;
 pub async fn read(
     snapshot: Snapshot,
     log: &History,
+    blobs: BlobStore,
     agent: AgentId,
     sees_project: impl Fn(ProjectId) -> bool + Send + 'static,
 ) -> Result<AgentTasks, Problem> {
@@ -40,7 +42,7 @@ pub async fn read(
     let is_visible = move |job: &Job| job.has_tasks() && sees_project(job.project());
     let running = running_tasks(&snapshot, agent, &is_visible);
     let ended = ended_leases(&snapshot, log, agent).await?;
-    let query = move || snapshot.scan(|scan| failed_attempts(scan, agent, &ended, &is_visible));
+    let query = move || snapshot.scan(|scan| failed_attempts(scan, &blobs, agent, &ended, &is_visible));
     let mut failures = on_thread(query).await?;
     failures.sort_by(|a, b| b.attempt.finished_at.cmp(&a.attempt.finished_at));
     failures.truncate(FAILURES_MAX);
@@ -104,6 +106,7 @@ async fn ended_leases(snapshot: &Snapshot, log: &History, agent: AgentId) -> Res
 /// `FAILURES_MAX` failures or `TASKS_MAX` tasks. Blocks the thread.
 fn failed_attempts(
     scan: &mut JobScan<'_>,
+    blobs: &BlobStore,
     agent: AgentId,
     ended: &[(JobId, Runs)],
     is_visible: &impl Fn(&Job) -> bool,
@@ -125,7 +128,7 @@ fn failed_attempts(
             if !seen.insert((job.id, task)) {
                 continue;
             }
-            for attempt in TaskAttempts::new(job, store, Run { first: task, last: task }).of(task)? {
+            for attempt in TaskAttempts::new(job, store, blobs, Run { first: task, last: task }).of(task)? {
                 if attempt.failed && attempt.agent == agent {
                     failures.push(FailedAttempt { job: id.to_string(), task, attempt });
                 }

@@ -97,11 +97,12 @@ async fn query<T: Send + 'static>(
 ) -> Result<T, Problem> {
     let snapshot = snapshot.clone();
     if snapshot.get().record.has_tasks() {
+        let blobs = requester.blobs.clone();
         return on_thread(move || {
             let job = snapshot.get();
             let running = job.running_shards();
             let scanned = job.hub.retired().scan(|store| {
-                let attempts = TaskAttempts::new(job, store, window);
+                let attempts = TaskAttempts::new(job, store, &blobs, window);
                 Ok(answer(&|task| {
                     describe(
                         job,

@@ -107,7 +107,7 @@ pub async fn tasks(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let access = request.access;
     let (agent, _) = access.agent(snapshot.world(), &id)?;
     let sees_project = move |project| access.sees_project(project);
-    let body = agent_tasks::read(snapshot, &request.rest.history, agent, sees_project).await?;
+    let body = agent_tasks::read(snapshot, &request.rest.history, request.blobs.clone(), agent, sees_project).await?;
     Ok(view.json(index, &body))
 }
 

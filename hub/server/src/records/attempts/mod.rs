@@ -12,6 +12,7 @@ use forge_event::{
     AgentId, AttemptNumber, Blame, Digest, Ending, FailureCode, RequeueReason, Role, ShardId, Timestamp,
 };
 use forge_projections::jobs::AttemptStart;
+use forge_tasks::command::Slice;
 
 /// What is known about one lease of a shard or task, from which the API's `Attempt` is built.
 #[derive(Clone, Default)]
@@ -29,6 +30,8 @@ struct Lease {
     log: Option<String>,
     /// How a task's program failed, according to its result.
     failure: Option<String>,
+    /// Where the message of a task's exception is stored, which `failure` lacks until it has been read.
+    exception: Option<Slice>,
     has_logs: bool,
     /// The digest of a built-in shard's result, once it has been received.
     result: Option<Digest>,

@@ -4,6 +4,7 @@
 use super::Lease;
 use crate::records::FoundJob;
 use crate::retired::Reader;
+use crate::storage::blobs::BlobStore;
 use forge_api::attempt::Attempt;
 use forge_api::set_aside::{AgentFailure, NamedAgent};
 use forge_api::task::TaskFailure;
@@ -18,19 +19,20 @@ use std::io;
 pub struct TaskAttempts<'a> {
     job: FoundJob<'a>,
     store: &'a Reader,
+    blobs: &'a BlobStore,
     /// The current leases of each task. A batch of Python calls is leased under the number of its first task.
     live: BTreeMap<ShardIndex, Vec<(AgentId, &'a Grant)>>,
 }
 
 impl<'a> TaskAttempts<'a> {
-    pub fn new(job: FoundJob<'a>, store: &'a Reader, tasks: Run) -> TaskAttempts<'a> {
+    pub fn new(job: FoundJob<'a>, store: &'a Reader, blobs: &'a BlobStore, tasks: Run) -> TaskAttempts<'a> {
         let mut live: BTreeMap<ShardIndex, Vec<_>> = BTreeMap::new();
         for (agent, grant) in job.world.scheduler.leases().of_job(job.id) {
             for task in grant.shards.iter().filter(|task| (tasks.first..=tasks.last).contains(task)) {
                 live.entry(task).or_default().push((agent, grant));
             }
         }
-        TaskAttempts { job, store, live }
+        TaskAttempts { job, store, blobs, live }
     }
 
     /// Returns a task's attempts, oldest first. A task with a reused result has none. Blocks.
@@ -45,6 +47,10 @@ impl<'a> TaskAttempts<'a> {
         let mut queued_at = if is_added { None } else { record.admitted_at };
         let mut attempts = Vec::new();
         for mut lease in self.leases(task)?.into_values() {
+            // A node that has no copy of the message yet shows only the exception's type.
+            if let Some(summary) = lease.exception.and_then(|stored| self.blobs.read_local(stored)) {
+                lease.failure = Some(TaskFailure::raised(&String::from_utf8_lossy(&summary)).detail);
+            }
             lease.queued_at = queued_at;
             // A task is queued again once all of its attempts have ended.
             queued_at = queued_at.max(lease.ended_at);
@@ -144,5 +150,10 @@ fn from_ended(ended: &EndedAttempt) -> Lease {
 fn from_result(bytes: &[u8]) -> Lease {
     let Some(result) = TaskResult::decode(bytes) else { return Lease::default() };
     let has_logs = result.stdout.is_some() || result.stderr.is_some();
-    Lease { has_logs, failure: Some(TaskFailure::of_result(result).detail), ..Lease::default() }
+    Lease {
+        has_logs,
+        exception: result.stored_exception,
+        failure: Some(TaskFailure::of_result(result).detail),
+        ..Lease::default()
+    }
 }

@@ -24,8 +24,7 @@ use forge_projections::adapter::Blobs;
 use forge_projections::jobs::Job;
 use forge_projections::{Adapters, EndedAttempt, RowOutcome, TaskRow, World};
 use forge_tasks::command::{
-    OMITTED_FIELD, Outcome, Parameter, Slice, TaskList, TaskResult, TreeEntry, exact_fields, manifest, short_fields,
-    tree_digest,
+    OMITTED_FIELD, Parameter, Slice, TaskList, TaskResult, TreeEntry, exact_fields, manifest, short_fields, tree_digest,
 };
 use forge_tasks::python;
 use serde_json::{Map, Value};
@@ -392,8 +391,7 @@ impl<'a> Rows<'a> {
     /// Describes how a program has failed, with the message of its exception. Returns `None` unless that message is
     /// stored apart from `result`, and can be read.
     pub(super) fn exception(self, result: Option<TaskResult>) -> Option<String> {
-        let outcome = Outcome::Raised((self.read_text)(result?.stored_exception?)?);
-        Some(TaskFailure::of_result(TaskResult { outcome, ..TaskResult::default() }).detail)
+        Some(TaskFailure::raised(&(self.read_text)(result?.stored_exception?)?).detail)
     }
 
     /// Returns the files that were sent with the job. If a Python job has a working directory, only the files in that

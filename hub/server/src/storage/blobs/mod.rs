@@ -80,6 +80,7 @@ use crate::handle::{Hub, settled_voters};
 use crate::telemetry::metrics::Metrics;
 use forge_event::{AgentId, BlobRecorded, Digest, Fact, NodeId, ProjectId, RequestOrigin};
 use forge_network::{Identity, Transport, verify};
+use forge_projections::adapter::Slice;
 use forge_projections::{Command, CommandError, Committed};
 use std::collections::BTreeSet;
 use std::io;
@@ -237,6 +238,11 @@ impl BlobStore {
     pub fn has_local_copy(&self, project: ProjectId, digest: &Digest) -> bool {
         self.hub.read(|world| world.tenants.blobs().get(project, digest).is_some_and(|blob| !blob.is_private))
             && self.dir().is_ok_and(|dir| matches!(dir.bytes(digest), Ok(Some(_))))
+    }
+
+    /// Returns a small part of a blob, if this node has an intact copy. Blocks.
+    pub fn read_local(&self, Slice { digest, offset, bytes }: Slice) -> Option<bytes::Bytes> {
+        dir::BlobFile::open(self.dir().ok()?, digest).ok()?.read(offset..offset + bytes).ok()
     }
 
     /// Writes a small blob to the local directory, and returns its digest. The file is soon deleted again unless the
