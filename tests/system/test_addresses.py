@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from cluster import FORGE
+from cluster import FORGE, ROOT
 
 KEY = "fk_MARK0123456789"
 #: The first byte of a TLS record that holds a handshake.
@@ -45,7 +45,7 @@ def test_key_is_not_sent_in_clear(
 ) -> None:
     address, received = plain_server
     variables = {name: value for name, value in os.environ.items() if not name.startswith("FORGE_")}
-    variables["FORGE_CONFIG_DIR"] = str(tmp_path)
+    variables |= {"FORGE_CONFIG_DIR": str(tmp_path), "PYTHONPATH": str(ROOT / "hub/python")}
     if source == "variable":
         variables |= {"FORGE_URL": address, "FORGE_KEY": KEY}
     else:

@@ -103,7 +103,9 @@ def test_task_of_a_colleague_gets_only_what_is_offered(tmp_path):
     with Cluster(tmp_path / "hub") as lab:
         lab.start_team()
         lab.add_agent(options=f"--secret TOKEN=@{tmp_path}/token --volume disk={tmp_path}/disk:rw")
-        Path("a.sh").write_text(f"echo $PASSWORD $TOKEN $MINE; cat {tmp_path}/a.sh; touch {tmp_path}/hacked; true")
+        # The quotes keep the client from noticing that the script names its own folder.
+        here = f"{tmp_path.parent}/'{tmp_path.name}'"
+        Path("a.sh").write_text(f"echo $PASSWORD $TOKEN $MINE; cat {here}/a.sh; touch {here}/hacked; true")
         options = "--env PASSWORD=swordfish --secret TOKEN --volume disk:rw --input repo/.git/config"
         job = run(lab, f"{options} --input a.sh --each 'x=$(touch hacked)' -- sh a.sh '{{x}}'")
 

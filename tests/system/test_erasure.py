@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import json
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -62,11 +61,11 @@ def test_nothing_of_a_deleted_job_is_in_an_export_or_on_a_node(team: Cluster) ->
     with forge_hub.Client() as hub:
         job = hub.submit(lambda name: {"diagnosis": name.replace("argument", "value"), "c": constant}, "MARK-argument")
         assert job.result()["diagnosis"] == "MARK-value"
-        assert markers(team.forge(f"job tasks {job.id} -o json").encode()) == {"argument", "value", "closure"}
+        assert markers(team.forge(f"job result {job.id} -o csv").encode()) == {"argument", "value", "closure"}
         job = hub.submit(fail, "MARK-exception")
         with pytest.raises(KeyError):
             job.result()
-        [task] = json.loads(team.forge(f"job tasks {job.id} -o json"))
+        [task] = team.get(f"/v1/jobs/{job.id}/tasks")["data"]
         assert task["detail"] == "raised KeyError: 'MARK-exception'"
         with hub.executor() as pool:
             for _ in range(2):
@@ -107,4 +106,4 @@ def test_member_sees_no_error_message_of_a_deleted_job(team: Cluster) -> None:
     assert seen_by_ben() == [{"cell"}, {"cell"}]
     delete_jobs(team)
     assert seen_by_ben() == [set(), set()]
-    assert "not found" in team.run(["forge", "status", job, "--at", str(index)], ben).stderr
+    assert "not found" in team.run(["forge", "job", "show", job, "--at", str(index)], ben).stderr

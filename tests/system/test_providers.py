@@ -25,6 +25,7 @@ def test_exposure_reaches_a_stranger_only_after_the_project_is_opened(tmp_path: 
     (tmp_path / "exposure.csv").write_text("insured,lat,lon,value\n" + "".join(rows))
     with Cluster(tmp_path) as lab:
         lab.start_team()
+        lab.make_current()
         lab.forge("provider create stranger")
         lab.add_agent("stranger", "--region far", invitation="--provider stranger")
         lab.sh("forge submit monte_carlo model=pi samples=1e4")

@@ -12,6 +12,7 @@ ESTIMATE = "submit monte_carlo model=pi samples=2e5 seed=1 --shard-cells 10000 -
 def start(lab: Cluster, healthy_count: int) -> str:
     """Start the healthy machines, compute the right digest, and then add the faulty machine."""
     lab.start_team()
+    lab.make_current()
     for number in range(healthy_count):
         lab.add_agent(f"healthy{number}", f"--hostname healthy{number}", cpus=1)
     right = digest(lab)

@@ -26,7 +26,7 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 def table(lab: Cluster, options: str, arguments: str) -> tuple[str, list[dict[str, str]]]:
-    job = lab.forge(f"run --detach -o id --input print.sh {options} -- sh print.sh {arguments}")
+    job = lab.forge(f"run --detach -o id --input print.sh {options} -- sh print.sh {arguments}", cwd=lab.folder)
     lab.forge(f"job wait {job}")
     return job, list(csv.DictReader(io.StringIO(lab.forge(f"job result {job} -o csv"))))
 
@@ -48,6 +48,6 @@ def test_returned_numbers_are_shown_exactly(lab: Cluster) -> None:
     key = lab.json("key create tests --project default")["key"]
     with Client(lab.urls["n1"], key, lab.ca) as hub:
         hub._pins_packages = False
-        job = hub.map(lambda value: value, [math.inf, {"loss": -math.inf}, 2**70 + 1]).wait()
+        job = hub.map_async(lambda value: value, [math.inf, {"loss": -math.inf}, 2**70 + 1]).wait()
         fields = [task.fields for task in job.tasks()]
     assert fields == [{"result": math.inf}, {"loss": -math.inf}, {"result": str(2**70 + 1)}]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import json
 import os
 import pickle
@@ -148,6 +149,9 @@ def test_job_of_another_project_is_no_argument(hub: LocalClient) -> None:
     secret, project = hub.submit(str, "secret").wait(), hub.request("POST", "/v1/projects", {"name": "curious"})["id"]
     key = hub.request("POST", "/v1/keys", {"project": project, "label": "x", "scopes": ["jobs:read", "jobs:write"]})
     spec = secret.status()["request"]["spec"] | {"modules": None, "argument_jobs": [secret.id]}
+    for name in ("function", "items"):
+        pickled = hub._transport.request("GET", f"/v1/blobs/{spec[name]}").data
+        spec[name] = {"base64": base64.b64encode(pickled).decode()}
     with Client(hub.url, key["key"]) as other, pytest.raises(JobFailedError, match="not a Python job of this project"):
         other.job(
             other.request("POST", "/v1/jobs", {"kind": "python", "spec": spec, "allow_wait": True})["id"]

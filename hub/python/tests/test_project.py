@@ -46,6 +46,7 @@ with forge_hub.Client(*sys.argv[1:]) as client:
     first = hub.submit(worker).result()
     (ROOT / "run.log").write_text("progress")
     assert hub.submit(worker).result() == first
+    warnings.filterwarnings("ignore", ".*your versions are kept")
     hub.options(inputs=[], outputs="results/*").submit(measure).result()
 """
 PRELUDE = """

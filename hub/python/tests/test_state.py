@@ -465,10 +465,10 @@ def test_argv_and_variables_of_modules_are_hidden_from_colleagues(hub: LocalClie
             job = hub.submit(vault.read)
             assert job.result() == ("hunter2", "hunter3")
 
-            import base64, forge_hub, pytest
+            import forge_hub, pytest
             status = job.status()
             spec = status["request"]["spec"]
-            assert b"hunter" not in base64.b64decode(spec["function"]["base64"])
+            assert b"hunter" not in hub._transport.request("GET", "/v1/blobs/" + spec["function"]).data
             (blob,) = spec["objects"]
             inputs = f"/v1/jobs/{job.id}/tasks/0/inputs"
             assert b"hunter2" in hub._transport.request("GET", inputs).data

@@ -120,7 +120,7 @@ def test_only_numbers_and_small_flat_dictionaries_become_fields(hub: forge_hub.C
     flat = {"loss": np.float32(0.5), "n": np.int64(3), "bad": float("nan"), "name": "é"}
     job = hub.map_async(lambda value: value, [flat, {"a": [1]}, {1: 2}, {"a": "x" * 5000}, 7])
     job.result()
-    expected = [{"loss": 0.5, "n": 3, "bad": None, "name": "é"}, {}, {}, {}, {"result": 7}]
+    expected = [{"loss": 0.5, "n": 3, "bad": "NaN", "name": "é"}, {}, {}, {}, {"result": 7}]
     assert [row["fields"] for row in rows(hub, job)] == expected
 
 

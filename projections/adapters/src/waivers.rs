@@ -100,7 +100,7 @@ mod tests {
     fn waiver_covers_only_the_doubt_that_it_names() {
         let tolerance = Tolerance { waived: &[MixedCurrencies], ..DEFAULT };
         assert_eq!(tolerance.judge(Fault::new(MixedCurrencies, "yen")), Ok("yen".into()));
-        let error = tolerance.judge(Fault::new(IgnoredTerms, "a term")).unwrap_err();
+        let error = tolerance.judge(Fault::new(IgnoredTerms, "a term")).expect_err("the doubt is not waived");
         assert_eq!(error.detail, "a term; to run the job as it is, add `waive=ignored_terms`");
     }
 
@@ -108,7 +108,7 @@ mod tests {
     fn strict_job_refuses_every_problem_that_is_not_waived() {
         let strict = Tolerance { is_strict: true, waived: &[MixedCurrencies], ..DEFAULT };
         assert!(!strict.refuses(MixedCurrencies));
-        let error = strict.judge(Fault::new(MissingWind, "a gap")).unwrap_err();
+        let error = strict.judge(Fault::new(MissingWind, "a gap")).expect_err("the doubt is not waived");
         assert_eq!(error.detail, "a gap; to run the job as it is, use `strict=false`");
     }
 

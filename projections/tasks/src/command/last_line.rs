@@ -131,8 +131,8 @@ mod tests {
     #[test]
     fn line_that_cannot_be_read_in_full_says_why() {
         let why = |stdout: &str, is_cut| {
-            let fields = exact_fields(&fields_of(stdout.as_bytes(), is_cut).unwrap()).unwrap();
-            fields.get(OMITTED_FIELD).cloned()
+            let line = fields_of(stdout.as_bytes(), is_cut).expect("the line looks like an object");
+            exact_fields(&line).expect("the fields are valid").remove(OMITTED_FIELD)
         };
         let long = format!("{{\"a\":\"{}\"}}\n", "x".repeat(LAST_LINE_BYTES_MAX));
         assert_eq!(why(&long, false), Some(json!("the last line exceeds 64 KiB")));
