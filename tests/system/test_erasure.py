@@ -81,9 +81,10 @@ def test_nothing_of_a_deleted_job_is_in_an_export_or_on_a_node(team: Cluster) ->
     stored = {"closure", "argument", "value", "exception", "added", "input", "row", "insured"}
     assert markers_below(team.folder / "n1") == stored
 
-    team.forge("audit verify")
+    team.sh("forge audit export before.forge; forge audit verify before.forge")
     delete_jobs(team)
-    team.forge("audit verify")
+    team.sh("forge audit export after.forge; forge audit verify after.forge")
+    assert markers((team.folder / "after.forge").read_bytes()) == set()
     team.forge("audit export log.json -o ndjson")
     assert markers((team.folder / "log.json").read_bytes()) == set()
     wait_until(lambda: not markers_below(team.folder / "n1"), "the erasure", seconds=90)

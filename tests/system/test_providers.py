@@ -29,7 +29,7 @@ def test_exposure_reaches_a_stranger_only_after_the_project_is_opened(tmp_path: 
         lab.forge("provider create stranger")
         lab.add_agent("stranger", "--region far", invitation="--provider stranger")
         lab.sh("forge submit monte_carlo model=pi samples=1e4")
-        refusal = lab.sh(LOSSES, code=8)
+        refusal = lab.sh(LOSSES, code=2)
         assert "forge project set default --allow-provider stranger" in refusal, refusal
 
         lab.add_agent("ours")
@@ -42,4 +42,4 @@ def test_exposure_reaches_a_stranger_only_after_the_project_is_opened(tmp_path: 
         assert has_marker(tmp_path / "stranger")
 
         lab.forge("project set default --disallow-provider stranger")
-        lab.sh("forge submit monte_carlo model=pi samples=1e4 --region far", code=8)
+        lab.sh("forge submit monte_carlo model=pi samples=1e4 --region far", code=2)
