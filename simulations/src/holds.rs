@@ -40,11 +40,9 @@ impl Holds {
                 if forge_tasks::has_tasks(&e.kind) {
                     self.with_tasks.insert(JobId::from_event(index));
                 }
-                for digest in &e.inputs {
-                    self.implicit.entry(*digest).and_modify(|waiting| *waiting = waiting.saturating_sub(1));
-                }
-                self.unfinished.extend(e.inputs.iter().map(|digest| ((JobId::from_event(index), *digest), false)));
+                self.use_inputs(JobId::from_event(index), &e.inputs);
             }
+            Event::TasksAdded(e) => self.use_inputs(e.job, &e.inputs),
             Event::JobSucceeded(JobSucceeded { job, .. })
             | Event::JobFailed(JobFailed { job, .. })
             | Event::JobCancelled(JobCancelled { job, .. }) => {
@@ -63,6 +61,13 @@ impl Holds {
                 self.implicit.retain(|digest, _| held.contains_key(digest));
             }
             _ => {}
+        }
+    }
+
+    fn use_inputs(&mut self, job: JobId, inputs: &[Digest]) {
+        for digest in inputs {
+            self.implicit.entry(*digest).and_modify(|waiting| *waiting = waiting.saturating_sub(1));
+            self.unfinished.entry((job, *digest)).or_default();
         }
     }
 
