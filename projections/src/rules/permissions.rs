@@ -28,8 +28,12 @@ pub(super) fn authorise(world: &World, fact: &Fact, at: Timestamp) -> Admitted {
     let permission = permission.ok_or_else(|| {
         Rejection::internal("this type of event can only be recorded by the hub itself, not for an API request")
     })?;
-    // The key's reach is how far its permission extends: to nothing, to what is its own, or to everything.
     let credential = world.tenants.users().credential(key);
+    // The hub stores parts of a submission as temporary blobs, also for a key that may not upload.
+    let is_temporary_blob = matches!(&fact.event, Event::BlobRecorded(e) if e.is_implicit);
+    let permission =
+        if is_temporary_blob && credential.may(Permission::SubmitJobs) { Permission::SubmitJobs } else { permission };
+    // The key's reach is how far its permission extends: to nothing, to what is its own, or to everything.
     let reach = credential.reach(permission);
     ensure(reach > Reach::Nothing, || Rejection::forbidden(credential, permission))?;
     // A provider's key acts on agents, tokens, pools and payouts, which belong to a provider and not to a user, so it
