@@ -67,7 +67,7 @@ permissions! {
     DeleteBlobs "delete-blobs" "delete an upload": Owner(Blobs), Admin(Blobs);
     ReadLedger "read-ledger" "see balances": Key(LedgerRead);
     ReadStatements "read-statements" "read statements": Key(LedgerRead), Provider;
-    ListAgents "list-agents" "see machines": Key(JobsRead), Key(AgentsAdmin), Key(ClusterAdmin), Provider;
+    ListAgents "list-agents" "see machines": Key(JobsRead), Key(AgentsAdmin), Key(ClusterAdmin), Key(AuditRead), Provider;
     ManageKeys "manage-keys" "manage keys and invitations": Owner(JobsWrite), Admin(JobsWrite), Key(ClusterAdmin);
 
     ManageUsers "manage-users" "add, change or remove users": Admin(JobsWrite), Key(ClusterAdmin);

@@ -139,6 +139,11 @@ impl World {
         self.have_agreed(agent.provider, &agent.capabilities.commands, project)
     }
 
+    /// Returns whether an agent may compute at least those of a project's built-in jobs that have no input files.
+    pub fn may_compute_for(&self, id: AgentId, project: ProjectId) -> bool {
+        self.scheduler.fleet().disallowed_providers(project).all(|provider| provider != self.agents[id].provider)
+    }
+
     /// Returns whether a provider and a project have both agreed that the provider's agents run the project's tasks:
     /// the agents' permissions (`given`) list the project, and the project allows the provider.
     pub(super) fn have_agreed(&self, provider: ProviderId, given: &CommandConsent, project: ProjectId) -> bool {

@@ -8,8 +8,7 @@ use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 use forge_api::fields::Request;
 use forge_api::readable::binary_bytes;
 use forge_api::submit::{JobRequest, VerifyRequest};
-use forge_event::DurationMs;
-use forge_spec::fields::{Field, Presence, Type, duration};
+use forge_spec::fields::{Field, Presence, Type};
 use forge_tasks::command::{ClientPaths, TaskOptions};
 use serde_json::{Value, json};
 use std::marker::PhantomData;
@@ -220,10 +219,7 @@ impl Flag {
             _ if self.name == "verify" => {
                 json!(VerifyRequest::parse(text).ok_or_else(|| format!("expected {VERIFY_MODES}"))?)
             }
-            // The hub accepts only one unit, so `1h30m` becomes `90m`.
-            _ if self.field.is_duration() && duration::parse(text).is_err() => {
-                duration::show(DurationMs(super::time::duration(text)?.as_millis().try_into()?)).into()
-            }
+            _ if self.field.is_duration() => forge_api::arguments::duration_field(text)?.into(),
             _ => text.into(),
         })
     }

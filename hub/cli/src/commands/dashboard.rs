@@ -48,11 +48,12 @@ pub async fn run(session: &Session, options: &Options) -> CommandResult {
             "`--in-project` does not carry over to the dashboard; switch projects in the menu at the top right",
         );
     }
-    // A wrong key or an unreachable hub is easier to understand here than in the browser.
-    client.send(Request::get("/v1/projects?limit=1")).await?;
     // The gateway needs a client of its own, and the API key to add to the browser's requests.
     let (_, context) = contexts::resolve(&session.global)?;
     let client = Session::new(&context, session.global.clone())?.client;
+    // A wrong key or an unreachable hub is easier to understand here than in the browser. The response also tells the
+    // gateway's client which other nodes it can fail over to.
+    client.send(Request::get("/v1/projects?limit=1&consistency=local")).await?;
     let key = context.key.unwrap_or_default();
     let dashboard = LocalDashboard::bind(client, &key, options.port.unwrap_or(0), page).await?;
     let url = dashboard.link();

@@ -37,7 +37,7 @@ pub async fn run(session: &Session) -> CommandResult {
 /// Returns one line that says what is free.
 fn free(usage: &ProjectUsage) -> String {
     if usage.agent_count == 0 {
-        return "No connected agent runs this project's commands.".into();
+        return usage.without_agents();
     }
     let amounts = join(usage.measures(), ", ", |measure| {
         format!("{} of {} {}", measure.show(usage.free), measure.show(usage.capacity), measure.name())

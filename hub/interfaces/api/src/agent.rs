@@ -50,6 +50,9 @@ pub struct TrustLevelChange {
 pub struct Drain {
     pub since: String,
     pub reason: Option<String>,
+    /// Whether the agent's provider has set the drain. A provider cannot lift a drain that an operator has set.
+    #[serde(default)]
+    pub by_provider: bool,
 }
 
 /// What an agent's owner allows for jobs that run a client's own code: which projects may do so, and what they may
@@ -323,6 +326,10 @@ pub struct AgentSummary {
     pub by_trust_level: BTreeMap<TrustLevel, u64>,
     /// Number of connected agents that are at least twice as slow as their class.
     pub slow: u64,
+    /// Number of connected agents that may compute the project's built-in jobs, but that the API key does not see. The
+    /// other figures leave them out.
+    #[serde(default)]
+    pub unlisted: u64,
     pub groups: Vec<AgentGroup>,
     /// Index of the last event that this data reflects.
     pub as_of_index: u64,

@@ -1,6 +1,7 @@
 //! The bodies of `PATCH /v1/jobs/{id}` and `POST /v1/jobs/{id}/retry`.
 
 use crate::fields::{self, Request, formats, request};
+use crate::group;
 use crate::submit::{JobRequest, PRIORITY_DEFAULT, amount, request_of};
 use forge_contract::FieldFault;
 use forge_event::limits::{CANCELLED_TASKS_MAX, OPEN_JOB_TASKS_MAX};
@@ -217,13 +218,35 @@ pub fn retry(body: &Value, id: JobId, job: &JobSubmitted, succeeded: Option<u64>
         job.after.retain_mut(|after| after.reuse.take().is_none() || after.folder.is_some());
     }
 
-    let mut request = Value::Object(request_of(&job));
-    // The retry does not belong to the original's trace.
-    merge(&mut request, &json!({"labels": {TRACEPARENT: null}, "open": null}));
+    let mut request = repeated(request_of(&job));
     merge(&mut request, &Value::Object(patch));
     merge(&mut request, &json!({"labels": {RETRY_OF: id.to_string()}}));
     let resumes = !is_from_start && request["spec"]["checkpoint"].as_array().is_some_and(|paths| !paths.is_empty());
     Ok(Retry { request, reused, resumes })
+}
+
+/// Returns a job's request without what is true only of its own submission: its trace, the job that it retried, and
+/// that it was open.
+fn repeated(request: Map<String, Value>) -> Value {
+    let mut request = Value::Object(request);
+    merge(&mut request, &json!({"labels": {TRACEPARENT: null, RETRY_OF: null}, "open": null}));
+    request
+}
+
+/// Returns the request for a clone of the job that was submitted with `request`.
+///
+/// Unlike a retry, a clone does not take the original's place. It is not part of the original's group or sweep, and its
+/// outputs are not saved where the original's were.
+pub fn clone_of(request: Map<String, Value>) -> Value {
+    let mut request = repeated(request);
+    merge(&mut request, &json!({"group": null}));
+    if let Some(labels) = request["labels"].as_object_mut() {
+        labels.retain(|name, _| name != group::SIZE_LABEL && !name.starts_with(group::PARAMETER_PREFIX));
+    }
+    if let Some(client) = request.pointer_mut("/spec/client").and_then(Value::as_object_mut) {
+        client.remove("save");
+    }
+    request
 }
 
 request! {
@@ -355,6 +378,14 @@ mod tests {
         assert_eq!(request["labels"], json!({"team": "ocean", "retry-of": "j7"}));
         assert_eq!((&request["limits"]["deadline"], &request["spec"]["shards"]), (&json!("1h"), &json!(3)));
         assert!(retry(&json!({"spec": {}}), JobId(7), &job, None).is_err());
+    }
+
+    #[test]
+    fn clone_keeps_only_the_users_own_labels() {
+        let labels = json!({"sites": "paris,rome", "retry-of": "j7", "each.n": "1", "sweep.size": "2"});
+        let request = json!({"spec": {"client": {"home": "/h", "save": "/h/out"}}, "group": "g", "labels": labels});
+        let expected = json!({"spec": {"client": {"home": "/h"}}, "labels": {"sites": "paris,rome"}});
+        assert_eq!(clone_of(request.as_object().cloned().expect("an object")), expected);
     }
 
     #[test]

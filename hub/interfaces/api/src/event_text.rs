@@ -2,7 +2,7 @@
 
 use crate::event::{EventData, LogEntry};
 use crate::readable::{capitalize, counted, credits, grouped, value};
-use forge_event::{Event, FailureCode, Role, Runs, TrustReason};
+use forge_event::{Event, FailureCode, Purpose, Role, Runs, TrustReason};
 use serde_json::Value;
 
 /// Describes an event in one line. If there is nothing to add to the event's type, the description is just the type in
@@ -74,11 +74,13 @@ fn details(data: EventData) -> Option<String> {
             with_reason(&format!("{} credits revoked", credits(&amount)), Some(reference))
         }
         CreditReserved { amount, .. } => format!("{} credits reserved", credits(&amount)),
-        CreditAccrued { charge, count, purpose: forge_event::Purpose::Result, .. } => {
-            format!("{} credits charged for {}", credits(&charge), counted(count, "result"))
-        }
-        CreditAccrued { payout, count, .. } => {
-            format!("{} credits paid from the verification budget for {}", credits(&payout), counted(count, "result"))
+        CreditAccrued { charge, payout, count, provider, purpose, .. } => {
+            let payment =
+                format!("{} credits paid to provider {provider} for {}", credits(&payout), counted(count, "result"));
+            match purpose {
+                Purpose::Result | Purpose::Stopped => format!("{payment}, at a price of {}", credits(&charge)),
+                _ => format!("{payment}, from the verification budget"),
+            }
         }
         CreditShared { amount, agent, .. } => {
             format!("{} credits shared by {agent} with the agent that recomputed its work", credits(&amount))

@@ -9,6 +9,7 @@ use crate::{schema, text};
 use forge_event::digest::{hex, unhex};
 use forge_event::{Credits, Digest, JobGroup, JobSubmitted, UserId};
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
@@ -287,6 +288,19 @@ impl Group {
             *group.by_state.entry(row.state).or_default() += 1;
         }
         Group { size: group.size.max(group.rows.len() as u64), credits_spent: spent.to_string(), ..group }
+    }
+
+    /// Returns the ID of each job that a retry of the group repeats, with the body of its request. `changes` is the body
+    /// for a job with tasks.
+    pub fn retries(&self, changes: &Value) -> Vec<(&str, Value)> {
+        let body_for = |row: &GroupRow| {
+            let mut body = changes.clone();
+            if !forge_tasks::has_tasks(&row.kind) {
+                body["failed_only"] = false.into();
+            }
+            body
+        };
+        self.rows.iter().filter(|row| row.can_be_retried()).map(|row| (row.job.as_str(), body_for(row))).collect()
     }
 
     /// Returns the number of rows whose jobs have not finished.

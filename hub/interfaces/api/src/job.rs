@@ -229,6 +229,9 @@ pub struct Job {
     /// Whether tasks can still be added. Absent if not.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub open: bool,
+    /// Whether tasks were added after the job was submitted. Such a job cannot be retried as it is.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_added_tasks: bool,
     /// What each shard of the latest stage reserves on its agent. Absent until a stage has been planned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shard_resources: Option<Resources>,
@@ -280,6 +283,16 @@ pub struct Job {
 }
 
 impl Job {
+    /// Returns whether `user` can retry the job without supplying new calls.
+    ///
+    /// The job must have failed, been cancelled or had its results recalled. Only its owner can retry a Python job,
+    /// because loading the results could run the owner's code.
+    pub fn can_be_retried_by(&self, user: Option<&str>) -> bool {
+        let is_unsuccessful = matches!(self.state, JobState::Failed | JobState::Cancelled) || self.recall.is_some();
+        let is_allowed = self.kind != forge_tasks::python::KIND || self.owner_id.as_deref() == user;
+        is_unsuccessful && is_allowed && !self.has_added_tasks && self.recheck_of.is_none()
+    }
+
     /// Returns the task counts of a command or Python job, or `None` for a built-in kind, which has no tasks.
     pub fn tasks(&self) -> Option<TaskProgress> {
         if !has_tasks(&self.kind) {
@@ -340,6 +353,7 @@ impl Job {
             set_aside: Vec::new(),
             verification,
             open: submitted.is_open,
+            has_added_tasks: false,
             shard_resources: None,
             advice: Vec::new(),
             credits: JobCredits { escrow: Credits(0).to_string(), spent: Credits(0).to_string(), unlimited: false },

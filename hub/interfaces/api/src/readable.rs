@@ -10,6 +10,9 @@ pub use forge_contract::units::span;
 
 pub use forge_spec::results::format::{counted, grouped, rounded, rounded_to};
 
+/// The least whole number in a spec that is shown with thousands separators. A smaller one may be a year.
+const GROUPED_MIN: u64 = 10_000;
+
 /// Formats a latency given in seconds like [`span`], but with one decimal place below 10 ms: `0.4 ms`.
 pub fn latency(seconds: f64) -> String {
     match seconds * 1000.0 {
@@ -78,15 +81,21 @@ pub fn bytes(count: u64) -> String {
     }
 }
 
+/// Formats a number with all of its digits.
+pub fn exact(number: f64) -> String {
+    let is_extreme = number != 0.0 && !(1e-4..1e15).contains(&number.abs());
+    if is_extreme { format!("{number:e}") } else { number.to_string() }
+}
+
 /// Formats a JSON value from a spec or an event on one line.
 pub fn value(value: &Value) -> String {
     match value {
         Value::Null => "–".into(),
         Value::Bool(true) => "yes".into(),
         Value::Bool(false) => "no".into(),
-        Value::Number(number) => match number.as_u64() {
-            Some(whole) => grouped(whole),
-            None => number.as_f64().map_or_else(|| number.to_string(), rounded),
+        Value::Number(written) => match written.as_u64() {
+            Some(whole) if whole >= GROUPED_MIN => grouped(whole),
+            _ => written.as_f64().map_or_else(|| written.to_string(), exact),
         },
         Value::String(text) => digest(text).unwrap_or_else(|| text.clone()),
         Value::Array(items) if items.len() > 6 => {
@@ -179,6 +188,12 @@ mod tests {
         for (amount, text) in cases {
             assert_eq!(credits(amount), text, "{amount}");
         }
+    }
+
+    #[test]
+    fn numbers_of_a_spec_keep_their_value() {
+        let numbers = json!([2024, 1_000_000, 0.9999996, 100.0, 1.234567e-9]);
+        assert_eq!(value(&numbers), "2024, 1,000,000, 0.9999996, 100, 1.234567e-9");
     }
 
     #[test]

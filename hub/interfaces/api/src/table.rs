@@ -7,7 +7,7 @@ use crate::csv;
 use crate::group::{Group, GroupRow};
 use crate::job::JobState;
 use crate::live::LiveUsage;
-use crate::readable::{binary_bytes, credits, rounded_to, span};
+use crate::readable::{binary_bytes, credits, exact, rounded_to, span};
 use crate::task::{Cause, ColumnSource, Task, TaskSummary};
 use crate::task_verification::Assurance;
 use forge_spec::results::format::supported;
@@ -111,7 +111,7 @@ impl Cell {
     /// Formats the value for people.
     pub fn readable(self) -> String {
         match self {
-            Cell::Result(number) if number.fract() != 0.0 || number.abs() >= 1e15 => rounded_to(number, DIGITS),
+            Cell::Result(number) if number.fract() != 0.0 || number.abs() >= 1e15 => rounded_result(number),
             Cell::Estimate(number, uncertainty) => supported(number, uncertainty),
             Cell::DurationMs(ms) => span(ms),
             Cell::Bytes(bytes) => binary_bytes(bytes),
@@ -120,6 +120,13 @@ impl Cell {
             other => other.exact(),
         }
     }
+}
+
+/// Rounds a result to [`DIGITS`] digits, unless that would pass it off as a whole number, as 0.9999996 for 1.
+fn rounded_result(number: f64) -> String {
+    let text = rounded_to(number, DIGITS);
+    let looks_whole = !text.contains(['.', 'e']) && number.abs() < 10f64.powi(DIGITS - 1);
+    if looks_whole { exact(number) } else { text }
 }
 
 type Getter<R> = Box<dyn Fn(&R) -> Option<Cell> + Send + Sync>;
@@ -346,6 +353,12 @@ mod tests {
         let shown = ["mean", "stderr", "quantile_0.01", "quantile_0.01_low", "max"]
             .map(|name| result_cell(&row, name).expect("a result").readable());
         assert_eq!(shown, ["12.202", "0.016", "−0.433", "−0.444", "161.717"]);
+    }
+
+    #[test]
+    fn result_is_not_rounded_to_a_whole_number() {
+        let shown = [0.9999996, 2024.0, 1.0 / 3.0, 1_234_567.25].map(|number| Cell::Result(number).readable());
+        assert_eq!(shown, ["0.9999996", "2024", "0.333333", "1,234,567"]);
     }
 
     #[test]

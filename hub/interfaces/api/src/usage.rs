@@ -17,6 +17,9 @@ pub struct ProjectUsage {
     pub project: String,
     /// The number of connected agents that the API key sees.
     pub agent_count: u64,
+    /// The number of connected agents that may compute the project's built-in jobs, but that the API key does not see.
+    #[serde(default)]
+    pub unlisted_agent_count: u64,
     /// The total resources of the connected agents that the API key sees.
     pub capacity: Resources,
     pub free: Resources,
@@ -166,6 +169,17 @@ impl Measure {
 }
 
 impl ProjectUsage {
+    /// Returns the sentence that stands in for the free capacity if the API key sees no agent.
+    pub fn without_agents(&self) -> String {
+        match self.unlisted_agent_count {
+            0 => "No connected agent runs this project's jobs.".into(),
+            count => format!(
+                "This project's built-in jobs can use {}. No agent runs its commands or Python calls.",
+                crate::readable::counted(count, "connected agent")
+            ),
+        }
+    }
+
     /// Returns the kinds of resource that the connected agents have. For example, GPUs are left out if no agent has
     /// one.
     pub fn measures(&self) -> impl Iterator<Item = Measure> {

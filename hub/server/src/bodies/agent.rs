@@ -38,7 +38,11 @@ pub fn agent(id: AgentId, agent: &AgentRecord, world: &World) -> Agent {
         incompatibility: agent.incompatibility.clone(),
         enrolment: agent.enrolment.to_string(),
         state: world.agent_state(id),
-        drain: agent.drain.as_ref().map(|drain| Drain { since: drain.at.to_string(), reason: drain.reason.clone() }),
+        drain: agent.drain.as_ref().map(|drain| Drain {
+            since: drain.at.to_string(),
+            reason: drain.reason.clone(),
+            by_provider: drain.is_by_provider,
+        }),
         trust_level: reputation.trust_level,
         unlimited: world.tenants.projects().all(|(_, project)| project.is_unlimited),
         trust_level_change,
@@ -138,7 +142,7 @@ pub fn is_slow(id: AgentId, world: &World) -> bool {
 }
 
 /// Counts the visible agents by state, trust level, region and CPU class.
-pub fn agent_summary(world: &World, is_visible: impl Fn(AgentId) -> bool) -> AgentSummary {
+pub fn agent_summary(world: &World, is_visible: impl Fn(AgentId) -> bool, unlisted: u64) -> AgentSummary {
     let mut states = BTreeMap::new();
     let mut trust_levels = BTreeMap::new();
     let mut groups = BTreeMap::new();
@@ -169,6 +173,7 @@ pub fn agent_summary(world: &World, is_visible: impl Fn(AgentId) -> bool) -> Age
         by_state: states,
         by_trust_level: trust_levels,
         slow,
+        unlisted,
         groups: groups.into_values().collect(),
         as_of_index: world.head.events,
     }

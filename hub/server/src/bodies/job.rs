@@ -51,6 +51,7 @@ pub fn job(
             .collect(),
         verification: super::verification::of_tasks(id, job, world),
         open: job.accepts_tasks(),
+        has_added_tasks: job.additions().is_some(),
         shard_resources: job.valid_stages().last().map(|(_, stage)| stage.demand.resources().into()),
         advice: reservation_advice(job).unwrap_or_default(),
         credits: JobCredits {

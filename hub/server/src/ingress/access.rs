@@ -61,6 +61,13 @@ impl Access {
         }
     }
 
+    /// Counts the connected agents that the key does not see, although they may compute its project's built-in jobs.
+    pub fn unlisted_agent_count(self, world: &World) -> u64 {
+        let Some(project) = self.project else { return 0 };
+        let is_unlisted = |id: &AgentId| !self.sees_agent(world, *id) && world.may_compute_for(*id, project);
+        world.agents.connected().filter(is_unlisted).count() as u64
+    }
+
     /// Returns whether the key may see a pool, which starts a provider's machines on demand. The key sees the pool if
     /// it would see the pool's agents.
     pub fn sees_pool(self, world: &World, pool: &Pool) -> bool {

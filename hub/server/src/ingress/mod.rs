@@ -174,6 +174,7 @@ pub fn router(services: Services, limits: RestLimits, shutdown: CancellationToke
 /// Builds the dashboard's interface to this node.
 fn dashboard_node(api: Router, state: &RestState) -> forge_dashboard::Node {
     let hub = state.hub.clone();
+    let peers = state.peers.clone();
     forge_dashboard::Node {
         api,
         copy_context: |from, to| {
@@ -191,6 +192,11 @@ fn dashboard_node(api: Router, state: &RestState) -> forge_dashboard::Node {
         },
         applied: hub.applied(),
         progress: hub.progress().subscribe(),
+        health: Box::new(move || {
+            let health = peers.health(peers.member_statuses().unwrap_or_default());
+            let nodes = health.status.members.iter().map(|member| health.state_of(member.node)).collect();
+            forge_dashboard::Health { has_quorum: health.leader.is_some(), nodes }
+        }),
         login_links: state.login_links.clone(),
         sessions_dir: state.sessions_dir.clone(),
         serves_tls: state.serves_tls,

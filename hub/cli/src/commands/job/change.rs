@@ -68,6 +68,9 @@ pub async fn retry(session: &Session, options: &Retry) -> CommandResult {
     if let Some(after) = after.resolve(&session.client).await? {
         body["after"] = to_json(&after);
     }
+    if *failed {
+        body["failed_only"] = true.into();
+    }
     let id = ids::job_or_group(&session.client, id).await?;
     // Retrying a group resubmits only its unsuccessful jobs, with or without `--failed`.
     if ids::is_group(&id) {
@@ -75,10 +78,7 @@ pub async fn retry(session: &Session, options: &Retry) -> CommandResult {
             let failure = Failure::usage(format!("`--input` needs a command job, but {id} is a group"));
             return Err(failure.with_fix(format!("retry one of the jobs in `forge jobs --group {id}`")));
         }
-        return group::retry(session, &id, &body, *failed, !*detach).await;
-    }
-    if *failed {
-        body["failed_only"] = true.into();
+        return group::retry(session, &id, &body, !*detach).await;
     }
     if !inputs.is_empty() {
         body["inputs"] = run::update_inputs(session, &id, inputs).await?.to_string().into();

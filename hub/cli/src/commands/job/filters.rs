@@ -52,9 +52,9 @@ pub struct Filters {
 
 impl Filters {
     /// Returns whether the filters search for particular jobs. A list then shows each matching job, instead of one row
-    /// for its group.
+    /// for its group, whose state may differ from that of the matching jobs.
     pub fn is_search(&self) -> bool {
-        [&self.name, &self.group, &self.command, &self.file, &self.search].into_iter().any(Option::is_some)
+        [&self.name, &self.group, &self.command, &self.file, &self.search, &self.state].into_iter().any(Option::is_some)
             || !self.labels.is_empty()
             || self.recalled
     }

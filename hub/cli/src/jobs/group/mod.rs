@@ -159,7 +159,7 @@ pub async fn cancel(session: &Session, id: &str, reason: Option<String>) -> Comm
 pub async fn transition(session: &Session, id: &str, action: &str, reason: Option<String>) -> CommandResult {
     let group = get(&session.client, id).await?;
     let body = ReasonRequest { reason };
-    let apply = async |row: &GroupRow| match post(session, row, action, &body).await {
+    let apply = async |row: &GroupRow| match post(session, &row.job, action, &body).await {
         // The job has finished in the meantime.
         Err(failure) if failure.exit == CONFLICT => Ok(()),
         done => done.map(drop),
@@ -169,16 +169,16 @@ pub async fn transition(session: &Session, id: &str, action: &str, reason: Optio
     show(session, id).await
 }
 
-async fn post(session: &Session, row: &GroupRow, action: &str, body: &impl Serialize) -> Result<Job, Failure> {
-    let sent = session.client.json(Request::post(format!("/v1/jobs/{}/{action}", row.job), body)).await;
-    sent.map_err(|error| Failure::from(error).with_context(&format!("failed to {action} {}", row.job)))
+async fn post(session: &Session, job: &str, action: &str, body: &impl Serialize) -> Result<Job, Failure> {
+    let sent = session.client.json(Request::post(format!("/v1/jobs/{job}/{action}"), body)).await;
+    sent.map_err(|error| Failure::from(error).with_context(&format!("failed to {action} {job}")))
 }
 
 /// Retries the jobs of a group that failed, were cancelled, or whose results were recalled. Each new job replaces the
 /// old one in the group's table.
-pub async fn retry(session: &Session, id: &str, body: &Value, failed_only: bool, should_wait: bool) -> CommandResult {
+pub async fn retry(session: &Session, id: &str, body: &Value, should_wait: bool) -> CommandResult {
     let group = get(&session.client, id).await?;
-    let retryable: Vec<&GroupRow> = group.rows.iter().filter(|row| row.can_be_retried()).collect();
+    let retryable = group.retries(body);
     if retryable.is_empty() {
         let detail = format!("group {id} has no failed, cancelled or recalled jobs");
         return Err(Failure::new(CONFLICT, forge_api::Code::InvalidTransition.name(), detail));
@@ -186,10 +186,8 @@ pub async fn retry(session: &Session, id: &str, body: &Value, failed_only: bool,
     // A group has a single owner, so retries of a colleague's jobs go into a group of the caller's, which is then the
     // one to follow. All retries go into the same group, so the last response is enough.
     let mut group_of_retries = None;
-    for row in &retryable {
-        let mut body = body.clone();
-        body["failed_only"] = (failed_only && forge_tasks::has_tasks(&row.kind)).into();
-        group_of_retries = post(session, row, "retry", &body).await?.group;
+    for (job, body) in &retryable {
+        group_of_retries = post(session, job, "retry", body).await?.group;
     }
     let id = group_of_retries.as_ref().map_or(id, |group| &group.id);
     output::hint(session.global.format, &format!("retrying {}", counted(retryable.len() as u64, "job")));

@@ -6,6 +6,7 @@ use anyhow::Context;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Request, State};
+use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use forge_api::key::{DASHBOARD_HEADER, digests_equal};
@@ -13,11 +14,14 @@ use forge_client::Client;
 use forge_event::Digest;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// The path prefix of the link with which a browser gains access to the local dashboard. The secret follows it.
 const ENTRY: &str = "/open/";
 /// The name of the cookie that a browser must present to the gateway, with its `=`. The cookie's value is the secret.
 const COOKIE: &str = "forge-gateway=";
+/// How long a request waits for another node to respond. The browser then gets a page that reloads by itself.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Headers that describe one connection or one origin, and are not passed on.
 const NOT_RELAYED: [&str; 8] =
     ["connection", "keep-alive", "te", "transfer-encoding", "upgrade", "host", "cookie", "strict-transport-security"];
@@ -69,9 +73,14 @@ impl Gateway {
         ([(header::SET_COOKIE, cookie)], refresh_to(&self.first_page)).into_response()
     }
 
+    /// Switches to any node that is running, even one without a leader. Returns whether there is one.
+    async fn fail_over(&self) -> bool {
+        let probe = forge_client::Request { retry_for: FAILOVER_TIMEOUT, ..forge_client::Request::get("/livez") };
+        self.client.send(probe).await.is_ok()
+    }
+
     /// Forwards a browser's request to the current node with the API key, and streams the response back.
-    async fn relay(&self, request: Request) -> reqwest::Result<Response> {
-        let (parts, body) = request.into_parts();
+    async fn relay(&self, parts: Parts, body: Body) -> reqwest::Result<Response> {
         // The hub gets only the dashboard's own cookies, and not the gateway's secret.
         let dashboard_cookies =
             cookies(&parts.headers).filter(|pair| pair.starts_with("forge-") && !pair.starts_with(COOKIE));
@@ -105,13 +114,17 @@ async fn handle(State(gateway): State<Arc<Gateway>>, request: Request) -> Respon
     {
         return (StatusCode::FORBIDDEN, "Open the link that `forge dashboard` has printed.\n").into_response();
     }
-    let is_read = request.method().is_safe();
-    let error = match gateway.relay(request).await {
+    let (parts, body) = request.into_parts();
+    let is_read = parts.method.is_safe();
+    let mut relayed = gateway.relay(parts.clone(), body).await;
+    // Only a read can be repeated. After a write has failed, the next request goes to the node that has responded.
+    if relayed.is_err() && gateway.fail_over().await && is_read {
+        relayed = gateway.relay(parts, Body::empty()).await;
+    }
+    let error = match relayed {
         Ok(response) => return response,
         Err(error) => forge_client::cause_of(&error),
     };
-    // Make the client fail over, so that the next request goes to a node that responds.
-    let _ = gateway.client.send(forge_client::Request::get("/version")).await;
     let refresh = is_read.then_some([(header::REFRESH, "1")]);
     let advice =
         if is_read { "This page reloads by itself." } else { "Go back, and check whether the action took effect." };

@@ -20,6 +20,7 @@ use forge_event::{
     AgentDrained, AgentId, AgentRetired, AgentUndrained, DurationMs, EventIndex, ProviderId, Timestamp, TrustLevel,
     TrustLevelRequested,
 };
+use forge_projections::World;
 use forge_projections::agents::{AgentState, Enrolment as EnrolmentRecord};
 use forge_protocol::limits::HUB_ADDRESSES_MAX;
 use forge_protocol::message::{HubAddress, Secret};
@@ -80,7 +81,11 @@ pub async fn list(request: ApiRequest) -> ApiResult {
 #[utoipa::path(get, path = "/v1/agents/summary", operation_id = "summarizeAgents", tag = "agents",
     responses((status = 200, body = AgentSummary)), security(("key" = ["list-agents"])))]
 pub async fn summary(request: ApiRequest) -> ApiResult {
-    request.respond(|world| Ok(bodies::agent_summary(world, |id| request.access.sees_agent(world, id)))).await
+    let access = request.access;
+    let summarize = |world: &World| {
+        Ok(bodies::agent_summary(world, |id| access.sees_agent(world, id), access.unlisted_agent_count(world)))
+    };
+    request.respond(summarize).await
 }
 
 /// Returns an agent.

@@ -24,7 +24,8 @@ pub async fn show(request: ApiRequest) -> ApiResult {
     let coverage = if covers_all { Coverage::AllProjects } else { Coverage::OneProject };
     let measure = move || {
         let agents = Vec::from_iter(world.agents.connected().filter(|id| access.sees_agent(&world, *id)));
-        bodies::usage(&world, (project, coverage), caller, &agents)
+        let usage = bodies::usage(&world, (project, coverage), caller, &agents);
+        ProjectUsage { unlisted_agent_count: access.unlisted_agent_count(&world), ..usage }
     };
     // This reads only active jobs, so it bypasses the node's work queue, where slow submissions would delay it.
     let usage = tokio::task::spawn_blocking(measure).await;
