@@ -2,8 +2,8 @@
 
 const RETRY_MS = 2000, POLL_MS = 1500, TIMEOUT_MS = 15000;
 
-// The hub sends a heartbeat every 15 s, so a stream that is silent for longer than this is dead.
-const SILENCE_MS = 35000;
+// The hub sends a heartbeat every 2 s, so a stream that is silent for longer than this is dead.
+const SILENCE_MS = 7000;
 
 let stream, isBusy = false;
 // Whether a refresh has failed, or was requested during another one.
@@ -21,13 +21,15 @@ function update(old, next) {
     if (old.data !== next.data) old.data = next.data;
     return;
   }
+  // A form keeps its identity, so that submitting it twice takes effect once.
+  if (old.matches("[name=once]")) return;
   const isUserState = (name) => name === "open" && old.nodeName === "DETAILS";
   for (const { name } of [...old.attributes]) if (!next.hasAttribute(name) && !isUserState(name)) old.removeAttribute(name);
   for (const { name, value } of next.attributes) if (old.getAttribute(name) !== value && !isUserState(name)) old.setAttribute(name, value);
   if (old.matches("select, textarea, video")) return;
   let cursor = old.firstChild;
   for (const child of [...next.childNodes]) {
-    // Rows and sections are matched by id, other nodes by position.
+    // Rows, sections and actions are matched by id, other nodes by position.
     const match = child.id ? [...old.children].find((node) => node.id === child.id) : cursor && !cursor.id ? cursor : null;
     if (match && match === cursor) cursor = cursor.nextSibling;
     else old.insertBefore(match ?? child, cursor);
@@ -113,9 +115,15 @@ document.addEventListener("change", async ({ target }) => {
   if (!field) return;
   const status = target.parentElement.querySelector("[role=status]"), digests = [], selection = {};
   // Clear the old digest during the upload. If the selection changes meanwhile, the latest one wins.
-  field.value = "";
+  // Named files are added to those that the field has, one `PATH=DIGEST` per line.
+  const isNamed = "named" in target.dataset, files = [...target.files];
+  const isKept = (line) => line.includes("=") && !files.some(({ name }) => line.startsWith(name + "="));
+  if (isNamed) digests.push(...field.value.split("\n").filter(isKept));
+  field.value = digests.join("\n");
+  // The form cannot be submitted without the files.
+  target.setCustomValidity("Wait until the upload has finished.");
   uploads.set(target, selection);
-  for (const file of target.files) {
+  for (const file of files) {
     status.textContent = `Uploading ${file.name}…`;
     const headers = { "content-disposition": `attachment; filename*=UTF-8''${encodeURIComponent(file.name)}` };
     const response = await fetch("/files", { method: "POST", headers, body: file }).catch(() => null);
@@ -123,11 +131,12 @@ document.addEventListener("change", async ({ target }) => {
     if (!response?.ok) {
       const page = new DOMParser().parseFromString((await response?.text()) ?? "", "text/html");
       status.textContent = `Failed to upload ${file.name}. ${page.querySelector("main p")?.textContent ?? ""}`;
-      return;
+      return target.setCustomValidity("The upload has failed. Choose the file again.");
     }
-    digests.push((await response.json()).digest);
+    digests.push((isNamed ? file.name + "=" : "") + (await response.json()).digest);
   }
-  field.value = digests.join(", ");
+  field.value = digests.join(isNamed ? "\n" : ", ");
+  target.setCustomValidity("");
   status.textContent = digests.length ? "Uploaded" : "";
 });
 
@@ -138,6 +147,11 @@ document.addEventListener("keydown", ({ key, target }) => {
     menu.open = false;
     menu.querySelector("summary").focus();
   }
+});
+
+// After the Back button, the browser may restore the page as it was. Submitting a form again is then a new request.
+addEventListener("pageshow", ({ persisted }) => {
+  if (persisted) for (const once of document.getElementsByName("once")) once.value = String(Math.random()).slice(2);
 });
 
 document.addEventListener("visibilitychange", () => {

@@ -8,7 +8,7 @@ use axum::extract::{Request, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use forge_api::{Code, Problem};
-use forge_dashboard::{LoginLinks, Node};
+use forge_dashboard::{Health, LoginLinks, Node};
 use forge_event::{EventIndex, Timestamp};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::sync::watch;
@@ -38,6 +38,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         renew_deadline: |_| (),
         applied,
         progress: watch::channel(()).1,
+        health: Box::new(|| Health { has_quorum: true, nodes: Vec::new() }),
         now: Box::new(|| Timestamp(SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_millis() as u64))),
         login_links: LoginLinks::default(),
         sessions_dir: None,

@@ -25,6 +25,7 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(6);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A REST client that authenticates with one API key. Its methods return the API's error responses as a [`Problem`].
+#[derive(Clone)]
 pub struct Api {
     node: Arc<Site>,
     key: HeaderValue,
@@ -128,6 +129,17 @@ impl Api {
             }
             Err(problem) => Err(problem),
         }
+    }
+
+    /// Returns whether the key can read a resource, in any of its projects.
+    pub async fn exists(&self, path: &str) -> bool {
+        let response = Api { project: None, ..self.clone() }.get_raw(path).await;
+        !response.is_err_and(|problem| matches!(problem.status, 403 | 404 | 410))
+    }
+
+    /// Returns whether the cluster has a working leader, as far as this node knows.
+    pub fn has_quorum(&self) -> bool {
+        (self.node.health)().has_quorum
     }
 
     /// Sends a `POST` request, retrying it if a leader change leaves its outcome unknown.

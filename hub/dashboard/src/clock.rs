@@ -1,8 +1,8 @@
 //! Timestamps in the viewer's time zone.
 
-use forge_api::text;
+use forge_api::{arguments, text};
 use forge_event::Timestamp;
-use jiff::civil::{DateTime, Time};
+use jiff::civil::{Date, DateTime, Time};
 use jiff::tz::TimeZone;
 use jiff::{ToSpan, ZonedDateTime};
 use maud::{Html, html};
@@ -45,30 +45,43 @@ impl Clock {
         self.render(time, "%H:%M:%S")
     }
 
-    /// Converts user input to a value for the `at` parameter: an event index or an RFC 3339 timestamp.
+    /// Returns a clock in the same time zone that treats another time as now.
+    pub fn at(&self, now: Timestamp) -> Clock {
+        Clock { now, zone: self.zone.clone() }
+    }
+
+    /// Parses a time as people type it, or as pages show it. Without an offset, it is in the viewer's time zone.
     ///
-    /// The date and time zone are optional (`14:30`, `2026-12-20 14:30`). Invalid input is left for the API to reject.
-    pub fn parse_at(&self, given: &str) -> String {
-        let given = given.trim();
-        let digits = given.replace(',', "");
-        if digits.bytes().all(|b| b.is_ascii_digit()) {
-            return digits;
-        }
-        if text::time(given).is_ok() {
-            return given.into();
-        }
-        match self.parse_local(given) {
-            Some(time) => time.to_string(),
-            None => given.into(),
+    /// A duration means that long ago. A missing date means today, and a missing year this year.
+    pub fn parse(&self, given: &str) -> Option<Timestamp> {
+        match given {
+            "today" => Some(self.midnight(0)),
+            "yesterday" => Some(self.midnight(1)),
+            _ => text::time(given).ok().or_else(|| self.parse_local(given)).or_else(|| self.parse_ago(given)),
         }
     }
 
-    /// Parses a date and time, or a time of today, in the viewer's time zone.
+    fn parse_ago(&self, text: &str) -> Option<Timestamp> {
+        // A duration can be written with colons too, but here that is a time of day.
+        let ago = arguments::duration(text.trim_end_matches(" ago")).ok().filter(|_| !text.contains(':'))?;
+        Some(Timestamp(self.now.0.saturating_sub(ago.as_millis().try_into().ok()?)))
+    }
+
     fn parse_local(&self, text: &str) -> Option<Timestamp> {
-        let local = match text.parse::<DateTime>() {
-            Ok(local) => local,
-            Err(_) => self.local(self.now)?.date().to_datetime(text.parse::<Time>().ok()?),
+        let today = self.local(self.now)?.date();
+        let (date, time) = match text.rsplit_once(' ') {
+            Some((date, time)) if time.contains(':') => (date.trim_end_matches([' ', ',']), time),
+            _ if text.contains(':') => ("", text),
+            _ => (text, "0:00"),
         };
+        let written_date = || {
+            let with_year = |date: &str| Date::strptime("%d %b %Y", date).ok();
+            date.parse().ok().or_else(|| with_year(date)).or_else(|| with_year(&format!("{date} {}", today.year())))
+        };
+        let local = text.parse::<DateTime>().ok().or_else(|| {
+            let time = ["%H:%M:%S", "%H:%M"].into_iter().find_map(|format| Time::strptime(format, time).ok())?;
+            Some(if date.is_empty() { today } else { written_date()? }.to_datetime(time))
+        })?;
         let zoned = local.to_zoned_datetime(self.zone.clone()).ok()?;
         u64::try_from(zoned.timestamp().as_millisecond()).ok().map(Timestamp)
     }
@@ -121,12 +134,19 @@ mod tests {
         let cases = [
             ("14:30", "2026-12-20T13:30:00.000Z"),
             ("2026-12-19 14:30:05", "2026-12-19T13:30:05.000Z"),
-            ("2026-12-19T14:30:05Z", "2026-12-19T14:30:05Z"),
-            ("1,918,442", "1918442"),
+            ("2026-12-19T14:30:05Z", "2026-12-19T14:30:05.000Z"),
+            ("9:30", "2026-12-20T08:30:00.000Z"),
+            ("2026-12-19 9:30", "2026-12-19T08:30:00.000Z"),
+            ("9 Dec 2026 09:30:05", "2026-12-09T08:30:05.000Z"),
+            ("19 Dec 09:30", "2026-12-19T08:30:00.000Z"),
+            ("2026-12-19", "2026-12-18T23:00:00.000Z"),
+            ("2h", "2026-12-20T10:00:00.000Z"),
+            ("1h 30m ago", "2026-12-20T10:30:00.000Z"),
         ];
         for (given, expected) in cases {
-            assert_eq!(berlin.parse_at(given), expected);
+            assert_eq!(berlin.parse(given).map(|time| time.to_string()).as_deref(), Some(expected), "{given}");
         }
+        assert_eq!(["25:00", "soon", ""].map(|given| berlin.parse(given)), [None; 3]);
     }
 
     #[test]

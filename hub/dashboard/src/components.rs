@@ -1,9 +1,8 @@
 //! UI components shared by several pages.
 
-use crate::session::Session;
+use crate::links::with_links;
 use forge_api::job::Job;
-use forge_api::readable::{about, counted, grouped};
-use forge_event::Permission;
+use forge_api::readable::{about, counted, grouped, shell_word};
 use maud::{Html, ToHtml, html};
 
 pub use forge_api::readable::capitalize;
@@ -36,16 +35,33 @@ pub fn label(name: &str) -> String {
     capitalize(&name.replace(['_', '-'], " "))
 }
 
-/// Renders a message from the API as a sentence: capitalized, with a final period.
+/// Renders a message from the API as a sentence, with a link for each ID in it.
 pub fn sentence(text: &str) -> Html {
-    let end = if text.is_empty() || text.ends_with(['.', '!', '?', ':', '`']) { "" } else { "." };
-    inline_code(&(capitalize(text) + end))
+    // An ID at the start must not be capitalized.
+    let starts_with_id = text.get(1..2).is_some_and(|second| second.as_bytes()[0].is_ascii_digit());
+    let text = if starts_with_id { text.into() } else { capitalize(text) };
+    with_code(&with_period(text), |words| with_links(words, None, |_| false))
+}
+
+/// Like [`sentence`], but without links, for a page that has no session.
+pub fn plain_sentence(text: &str) -> Html {
+    inline_code(&with_period(capitalize(text)))
+}
+
+fn with_period(text: String) -> String {
+    if text.is_empty() || text.ends_with(['.', '!', '?', ':', '`']) { text } else { text + "." }
 }
 
 /// Renders text in which backticks mark `code`.
 pub fn inline_code(text: &str) -> Html {
+    with_code(text, |words| html! { (words) })
+}
+
+fn with_code(text: &str, render_words: impl Fn(&str) -> Html) -> Html {
     html! {
-        @for (index, part) in text.split('`').enumerate() { @if index % 2 == 1 { code { (part) } } @else { (part) } }
+        @for (index, part) in text.split('`').enumerate() {
+            @if index % 2 == 1 { code { (part) } } @else { (render_words(part)) }
+        }
     }
 }
 
@@ -152,18 +168,6 @@ pub fn link(url: &str, text: impl ToHtml) -> Html {
     html! { a href=(url) { (text) } }
 }
 
-/// Renders the ID of a job, agent or provider, linked to its page if the user may open it.
-pub fn id_link(session: &Session, id: &str) -> Html {
-    let sees_agents = session.may(Permission::InspectAgents);
-    let collection = match id.chars().next() {
-        Some('j') => "jobs",
-        Some('a') if sees_agents => "agents",
-        Some('v') if sees_agents => "providers",
-        _ => return html! { span class="id" { (id) } },
-    };
-    html! { a class="id" href={ "/" (collection) "/" (id) } { (id) } }
-}
-
 /// Renders the title of a page, with an optional line of details below it and actions beside it.
 pub fn page_header(title: &str, details: Option<Html>, actions: Html) -> Html {
     html! {
@@ -210,18 +214,36 @@ pub fn empty_state(heading: &str, content: Html) -> Html {
     html! { div class="empty" { h2 { (heading) } (content) } }
 }
 
-/// Renders a button that opens a confirmation form, which posts to `action`.
-pub fn confirmation(button: &str, class: &str, action: &str, content: Html) -> Html {
-    html! {
-        details class="menu" {
-            summary class={ "btn " (class) } { (button) "…" }
-            form method="post" action=(action) { (content) }
+/// Joins the arguments into a shell command line. A placeholder such as `{n}` is not a reason to quote a word.
+pub fn command_line(argv: &[String]) -> String {
+    let quote = |word: &String| {
+        // A shell expands braces only around a comma or `..`. Without those, they count as ordinary characters.
+        let without_braces = word.replace(['{', '}'], "_");
+        let is_plain = shell_word(&without_braces) == without_braces && !word.contains(',') && !word.contains("..");
+        if is_plain {
+            word.clone()
+        } else if word.contains('\'') && !word.contains(['"', '$', '`', '\\', '!']) {
+            format!("\"{word}\"")
+        } else {
+            shell_word(word).into_owned()
         }
-    }
+    };
+    argv.iter().map(quote).collect::<Vec<_>>().join(" ")
 }
 
 /// Formats CLI options such as ` --kind 'blas'`, omitting those with an empty value.
 pub fn cli_options<'a>(options: impl IntoIterator<Item = (&'a str, &'a str)>) -> String {
     let given = options.into_iter().filter(|(_, value)| !value.is_empty());
     given.map(|(name, value)| format!(" --{name} '{}'", value.replace('\'', ""))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn arguments_are_quoted_but_placeholders_are_not() {
+        let argv = ["sh", "-c", "echo $1", "--rate={rate}", "{a,b}", "a,b", "", "f('x')"].map(String::from);
+        assert_eq!(command_line(&argv), "sh -c 'echo $1' --rate={rate} '{a,b}' a,b '' \"f('x')\"");
+    }
 }

@@ -1,7 +1,8 @@
 //! The page layout (navigation bar, user menu and footer), and the pages that are shown without it, such as errors.
 
 use crate::assets;
-use crate::components::sentence;
+use crate::components::plain_sentence;
+use crate::links::{self, event_link};
 use crate::session::Session;
 use axum::http::StatusCode;
 use axum::response::{self, IntoResponse, Response};
@@ -10,18 +11,30 @@ use forge_api::{Code, Problem};
 use forge_event::Permission;
 use maud::{DOCTYPE, Html, html};
 
-/// Navigation tabs: path, label, and the permission that they need.
-const TABS: [(&str, &str, Permission); 6] = [
-    ("/", "Overview", Permission::ReadJobs),
-    ("/jobs", "Jobs", Permission::ReadJobs),
-    ("/agents", "Agents", Permission::ListAgents),
-    ("/log", "Log", Permission::ReadEvents),
-    ("/ledger", "Ledger", Permission::ReadLedger),
-    ("/cluster", "Cluster", Permission::ObserveCluster),
+/// Navigation tabs: path and label. The viewer gets those that they may open.
+const TABS: [(&str, &str); 6] = [
+    ("/", "Overview"),
+    ("/jobs", "Jobs"),
+    ("/agents", "Agents"),
+    ("/log", "Log"),
+    ("/ledger", "Ledger"),
+    ("/cluster", "Cluster"),
 ];
 
 /// The navigation tabs for someone who has logged in with a provider's API key, each as a path and a label.
 const PROVIDER_TABS: [(&str, &str); 3] = [("/agents", "Agents"), ("/providers", "Earnings"), ("/log", "Log")];
+
+/// Returns the paths and labels of the viewer's tabs.
+pub fn tabs(session: &Session) -> impl Iterator<Item = (&'static str, &'static str)> {
+    let has_overview = session.may(Permission::ReadJobs) || session.may(Permission::ObserveCluster);
+    let all = if session.is_provider() { &PROVIDER_TABS[..] } else { &TABS };
+    all.iter().copied().filter(move |(path, _)| match *path {
+        "/" => has_overview,
+        // A key that can do nothing else gets the ledger even if its project has unlimited credits.
+        "/ledger" if has_overview && !session.shows_credits() => false,
+        _ => links::may_open(session, path),
+    })
+}
 
 /// The content of a page, without the layout.
 pub struct Page<'p> {
@@ -36,24 +49,28 @@ pub struct Page<'p> {
 }
 
 /// Renders a page inside the layout.
-pub fn page(session: &Session, page: Page<'_>) -> Response {
+pub async fn page(session: &Session, page: Page<'_>) -> Response {
     let Page { title, tab, command, is_live, main } = page;
-    let is_live = is_live && session.past.is_none();
-    let tabs = TABS.iter().filter(|(.., permission)| session.may(*permission)).map(|(path, name, _)| (*path, *name));
-    let tabs = if session.is_provider() { PROVIDER_TABS.to_vec() } else { tabs.collect() };
-    let tabs = tabs.into_iter().filter(|(path, _)| *path != "/ledger" || session.shows_credits());
+    // A page that answers a form has that form's URL, so it cannot be fetched again.
+    let is_live = is_live && session.past.is_none() && session.rejected.is_none();
+    let lacks_quorum = session.past.is_none() && !session.api.has_quorum();
     let header = html! {
         header class="navbar" {
             (brand())
             nav aria-label="Main" {
-                @for (path, name) in tabs {
+                @for (path, name) in tabs(session) {
                     a href=(path) aria-current=[(path == tab).then_some("page")] { (name) }
                 }
+                a href="/docs" { "API docs" }
             }
             span class="log-index" title={ "Log index on node " (session.version.node) } {
                 @if is_live {
                     // Both states are rendered. The browser shows the one that fits its connection to the hub.
-                    span class="status live" { "Live" }
+                    @if lacks_quorum {
+                        span class="status error connected" { "No quorum" }
+                    } @else {
+                        span class="status live connected" { "Live" }
+                    }
                     span class="status warn" role="status" { "Waiting for the hub" }
                 } @else {
                     span class="muted" { "Log index" }
@@ -73,25 +90,34 @@ pub fn page(session: &Session, page: Page<'_>) -> Response {
                     @if session.past.is_some() { " --at " (session.index) }
                 }
             }
-            span { "Log index " (grouped(session.index)) }
+            span { "Log index " (event_link(session.index)) }
             span { "Served by " (session.version.node) }
         }
     };
     let page = html! {
         (header)
-        main #main { (main) }
+        main #main {
+            @if lacks_quorum {
+                p #no-quorum class="failure rejection" role="alert" {
+                    "This node cannot reach a majority of the cluster. The page shows what the node last knew, and \
+                     nothing can be changed until the majority is back."
+                }
+            }
+            @if let Some(rejected) = &session.rejected { (rejected.notice([].iter())) }
+            (main)
+        }
         (footer)
     };
-    let body = html! {
-        a class="skip-link" href="#main" { "Skip to content" }
-        @match &session.past {
-            Some(past) => {
-                (past.banner(&session.clock, session.index, &session.path, session.api.now()))
-                (past.rewrite_links(page))
-            }
-            None => { (page) }
+    let page = links::resolve(session, page).await;
+    let page = match &session.past {
+        Some(past) => {
+            let banner = past.banner(&session.clock, session.index, &session.path, session.api.now());
+            let banner = links::resolve(session, banner).await;
+            html! { (banner) (past.rewrite_links(page)) }
         }
+        None => page,
     };
+    let body = html! { a class="skip-link" href="#main" { "Skip to content" } (page) };
     document(title, session.theme, is_live, body).into_response()
 }
 
@@ -186,20 +212,20 @@ pub fn problem(problem: &Problem, theme: Option<&str>) -> Response {
             @if is_outcome_unknown {
                 "Your change may or may not have been applied. Check before you try again."
             } @else {
-                (sentence(&problem.detail))
+                // The detail of a problem with fields starts with a JSON pointer, which means nothing here.
+                (plain_sentence(problem.errors.first().map_or(&problem.detail, |error| &error.detail)))
             }
         }
         @if !problem.suggestions.is_empty() {
             h2 { "Suggestions" }
             ul {
                 @for step in &problem.suggestions {
-                    li { (sentence(&step.change)) }
+                    li { (plain_sentence(&step.change)) }
                 }
             }
         }
         p class="row" {
-            a class="btn" href="/" { "Overview" }
-            a class="btn" href="/jobs" { "Jobs" }
+            a class="btn" href="/" { "First page" }
         }
     };
     let title = if is_outcome_unknown { "Request timed out" } else { problem.title() };

@@ -9,8 +9,9 @@ mod cache;
 mod charts;
 mod clock;
 mod components;
-mod form;
+mod forms;
 mod layout;
+mod links;
 mod live;
 mod login;
 mod pages;
@@ -18,15 +19,16 @@ mod result_table;
 mod security;
 mod session;
 mod session_store;
-mod spec_form;
 mod time_travel;
 mod tokens;
 
+pub use live::Health;
 pub use login::LoginLinks;
 pub use security::problem_page;
 
 use axum::Router;
 use axum::http::Extensions;
+use axum::middleware::from_fn_with_state;
 use axum::routing::{get, post};
 use cache::ResponseCache;
 use forge_event::{EventIndex, Timestamp};
@@ -54,6 +56,8 @@ pub struct Node {
     /// Signals that running shards have made progress. Progress adds no event to the log, so `applied` does not show
     /// it.
     pub progress: watch::Receiver<()>,
+    /// Returns how the cluster is doing, as far as this node knows. That adds no event to the log either.
+    pub health: Box<dyn Fn() -> Health + Send + Sync>,
     pub now: Box<dyn Fn() -> Timestamp + Send + Sync>,
     pub login_links: LoginLinks,
     /// The directory in which login sessions are stored, so that they survive a restart. With `None`, they are kept
@@ -107,6 +111,7 @@ pub const DELETION_ROUTES: [&str; 2] = ["/jobs/{id}/delete", "/groups/{id}/delet
 ///     renew_deadline: |_| (),
 ///     applied,
 ///     progress: tokio::sync::watch::channel(()).1,
+///     health: Box::new(|| forge_dashboard::Health { has_quorum: true, nodes: Vec::new() }),
 ///     now: Box::new(|| Timestamp(0)),
 ///     login_links: LoginLinks::default(),
 ///     sessions_dir: None,
@@ -125,7 +130,7 @@ pub fn routes(node: Node) -> Router {
         sessions,
         arrays: Arc::new(Semaphore::new(ARRAYS_MAX)),
     });
-    Router::new()
+    let pages = Router::new()
         .route("/", get(pages::overview::show))
         .route("/usage", get(pages::usage::show))
         .route("/jobs", get(pages::jobs::show))
@@ -165,6 +170,7 @@ pub fn routes(node: Node) -> Router {
         .route("/providers", get(pages::providers::list))
         .route("/providers/{id}", get(pages::providers::show))
         .route("/providers/{id}/receipt", get(pages::files::provider_receipt))
+        .route("/providers/{id}/payments", get(pages::payments::show))
         .route("/providers/{id}/payouts", post(pages::providers::request_payout))
         .route("/payouts/{id}/{verb}", post(pages::providers::settle_payout))
         .route("/providers/{id}/earnings.csv", get(pages::providers::download_earnings))
@@ -181,6 +187,9 @@ pub fn routes(node: Node) -> Router {
         .route("/settings", post(login::change_settings))
         .route("/ui/changes", get(live::stream))
         .route("/ui/{file}", get(assets::show))
-        .layer(axum::middleware::from_fn_with_state(site.clone(), security::protect))
-        .with_state(site)
+        .with_state(site.clone());
+    pages
+        .clone()
+        .layer(from_fn_with_state((site.clone(), pages), forms::action::show_rejected))
+        .layer(from_fn_with_state(site, security::protect))
 }

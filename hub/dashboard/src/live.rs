@@ -1,5 +1,8 @@
-//! Live updates: a server-sent event stream that tells open pages to refresh when the log grows or running shards make
-//! progress.
+//! Live updates: a server-sent event stream that tells open pages when to refresh.
+//!
+//! A page is refreshed when the log grows or running shards make progress. It also shows things that change without
+//! either, such as the nodes' health, ages and the login's own validity. So an idle page is refreshed too, at a slower
+//! pace. A change of health is shown at once, even if the CPU budget has stretched the interval.
 
 use crate::Site;
 use crate::security::PageResult;
@@ -8,24 +11,38 @@ use axum::extract::State;
 use axum::http::HeaderValue;
 use axum::response::IntoResponse;
 use axum::response::sse::{Event, KeepAlive, Sse};
+use forge_api::cluster::MemberState;
 use forge_api::{Code, Problem};
+use forge_event::EventIndex;
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
 
 /// Bounds of the refresh interval. A busy log grows thousands of times per second.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 const INTERVAL_MAX: Duration = Duration::from_secs(60);
+/// The least refresh interval while there are no events and no progress.
+const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 /// CPU budget for live updates, as a fraction of one CPU.
 const CPU_BUDGET: f64 = 0.1;
 /// Lifetime of a stream. The browser then reconnects, which checks its API key again.
 const STREAM_LIFETIME: Duration = Duration::from_secs(300);
-const HEARTBEAT: Duration = Duration::from_secs(15);
+/// How often a quiet stream shows that its node is alive. `live.js` depends on this value.
+const HEARTBEAT: Duration = Duration::from_secs(2);
 /// Maximum number of concurrent streams per API key.
 const STREAMS_PER_KEY_MAX: u32 = 200;
+
+/// How the cluster is doing, as far as one node knows.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Health {
+    /// Whether the cluster has a working leader. Without one, the node's state may be out of date.
+    pub has_quorum: bool,
+    pub nodes: Vec<MemberState>,
+}
 
 /// Adapts the refresh interval to the number of open pages and their render time.
 #[derive(Default)]
@@ -94,6 +111,37 @@ impl Drop for OpenPage {
     }
 }
 
+/// What an open page has been told about.
+struct Follower {
+    page: OpenPage,
+    applied: watch::Receiver<EventIndex>,
+    progress: watch::Receiver<()>,
+    /// `None` until the first refresh, which covers whatever has changed since the page was rendered.
+    health: Option<Health>,
+}
+
+impl Follower {
+    /// Waits until the page should be refreshed, and returns the log index.
+    async fn next_refresh(&mut self) -> u64 {
+        let site = self.page.site.clone();
+        let since = Instant::now();
+        let mut has_news = false;
+        loop {
+            // News is noted before the sleep, so that it is older than any cached response when the page asks.
+            has_news |= self.applied.has_changed().unwrap_or(false) || self.progress.has_changed().unwrap_or(false);
+            self.applied.mark_unchanged();
+            self.progress.mark_unchanged();
+            sleep(INTERVAL_MIN).await;
+            let health = Some((site.health)());
+            let interval = site.throttle.interval().max(if has_news { INTERVAL_MIN } else { IDLE_INTERVAL });
+            if health != self.health || since.elapsed() >= interval {
+                self.health = health;
+                return self.applied.borrow().0;
+            }
+        }
+    }
+}
+
 /// Streams the node's log index whenever pages may have changed.
 pub async fn stream(State(site): State<Arc<Site>>, session: Session) -> PageResult {
     let page = OpenPage::new(site.clone(), session.key.id).ok_or_else(|| {
@@ -101,25 +149,12 @@ pub async fn stream(State(site): State<Arc<Site>>, session: Session) -> PageResu
         Problem::new(Code::RateLimited, detail)
     })?;
     let end = Instant::now() + STREAM_LIFETIME;
-    let state = (site.applied.clone(), site.progress.clone(), page);
-    let indices = futures::stream::unfold(state, move |(mut applied, mut progress, page)| async move {
-        let changed = timeout_at(end, async {
-            tokio::select! { biased;
-                changed = applied.changed() => changed,
-                Ok(()) = progress.changed() => Ok(()),
-            }
-        });
+    let follower = Follower { page, applied: site.applied.clone(), progress: site.progress.clone(), health: None };
+    let indices = futures::stream::unfold(follower, move |mut follower| async move {
         // Open streams must not delay the node's shutdown.
-        let changed = page.site.shutdown.run_until_cancelled(changed).await;
-        // The stream ends at shutdown, at the end of its lifetime, or when the channel closes.
-        changed?.ok()?.ok()?;
-        applied.mark_unchanged();
-        progress.mark_unchanged();
-        sleep(page.site.throttle.interval()).await;
-        // Events that arrived during the sleep must trigger one more refresh, because this one may be served from a
-        // cached response that lacks them. So use `borrow`, which does not mark them as seen.
-        let index = applied.borrow().0;
-        Some((Ok::<_, Infallible>(Event::default().data(index.to_string())), (applied, progress, page)))
+        let shutdown = follower.page.site.shutdown.clone();
+        let index = shutdown.run_until_cancelled(follower.next_refresh()).await.filter(|_| Instant::now() < end)?;
+        Some((Ok::<_, Infallible>(Event::default().data(index.to_string())), follower))
     });
     // Send heartbeats as events with data. Scripts cannot see SSE comments, and must tell a quiet stream from a dead
     // one.

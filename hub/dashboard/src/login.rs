@@ -3,7 +3,7 @@
 use crate::Site;
 use crate::api::{Api, with_query};
 use crate::components::inline_code;
-use crate::form::Form;
+use crate::forms::Form;
 use crate::layout;
 use crate::security::PageResult;
 use crate::session::{Cookies, Session, cookie, theme};

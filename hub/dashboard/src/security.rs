@@ -1,5 +1,6 @@
 //! Middleware for all pages: CSRF protection, security headers and error pages.
 
+use crate::forms::action::Origin;
 use crate::session::theme;
 use crate::{Site, layout, login, time_travel};
 use axum::extract::{Request, State};
@@ -74,7 +75,10 @@ pub async fn protect(State(site): State<Arc<Site>>, request: Request, next: Next
             Code::NotYetCreated if let Some(url) = time_travel::at_creation(&return_path) => {
                 Redirect::to(&url).into_response()
             }
-            Code::Unauthenticated => Redirect::to(&login::path_to(&return_path)).into_response(),
+            Code::Unauthenticated => {
+                let origin = response.extensions().get::<Origin>().map_or(&return_path, |Origin(page)| page);
+                Redirect::to(&login::path_to(origin)).into_response()
+            }
             _ => layout::problem(&problem, theme),
         };
     }

@@ -3,6 +3,9 @@
 use crate::Site;
 use crate::api::{self, Api};
 use crate::clock::Clock;
+use crate::forms::action::Rejected;
+use crate::forms::{Form, ONCE};
+use crate::links;
 use crate::security::{PageError, PageResult};
 use crate::time_travel::{self, PointInTime};
 use axum::extract::FromRequestParts;
@@ -14,9 +17,10 @@ use forge_api::job::Job;
 use forge_api::page::Page;
 use forge_api::project::{Key, Project};
 use forge_api::{Code, Problem, key, text};
-use forge_event::{JobId, Permission, ProjectId, Reach};
+use forge_event::{Digest, JobId, Permission, ProjectId, Reach, Scope};
 use serde::Serialize;
-use serde::de::IgnoredAny;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::Value;
 use std::sync::Arc;
 
 /// Length of the cluster ID prefix in cookie names.
@@ -39,6 +43,10 @@ pub struct Session {
     pub past: Option<PointInTime>,
     /// Index of the last event that the page reflects.
     pub index: u64,
+    /// Index of the last event of the log, which is later than `index` in a past state.
+    pub last_index: u64,
+    /// Set if the page is shown in response to one of its forms, which the API has rejected.
+    pub rejected: Option<Arc<Rejected>>,
     pub theme: Option<&'static str>,
     /// Path and query of the page.
     pub path: String,
@@ -72,9 +80,29 @@ impl Session {
         self.may_change(Permission::ChangeJobs) && (may_change_any_job || job.owner_id == self.key.user)
     }
 
-    /// Returns whether the user's API key has a permission, even if it applies only to the user's own jobs or agents.
+    /// Returns whether to offer to retry a job.
+    pub fn may_retry(&self, job: &Job) -> bool {
+        self.may_change(Permission::SubmitJobs) && job.can_be_retried_by(self.key.user.as_deref())
+    }
+
+    /// Returns whether the user's API key has a permission in the selected project, even if it applies only to the
+    /// user's own jobs or agents.
     pub fn may(&self, permission: Permission) -> bool {
-        self.key.credential().may(permission)
+        use Permission::*;
+        let credential = self.key.credential();
+        // An auditor sees every project, but has these permissions at most in their own.
+        let needs_membership = matches!(permission, ReadOutputs | SubmitJobs | ChangeJobs | UseBlobs | SetPolicy);
+        let is_member = self.project.as_ref().map(|project| &project.id) == self.key.project.as_ref();
+        credential.may(permission) && (!needs_membership || is_member || credential.has(Scope::ClusterAdmin))
+    }
+
+    /// Checks that the key can use a page that would otherwise find out only when its form is submitted.
+    pub fn require_page(&self, url: &str) -> Result<(), Problem> {
+        if links::may_open(self, url) {
+            Ok(())
+        } else {
+            Err(Problem::new(Code::Forbidden, "this API key may not use this page"))
+        }
     }
 
     /// Returns whether pages show credits and agents' trust levels. Both are hidden if the selected project has
@@ -86,6 +114,12 @@ impl Session {
     /// Formats an amount of credits, if pages show them.
     pub fn credits(&self, amount: &str) -> Option<String> {
         self.shows_credits().then(|| forge_api::readable::credits(amount))
+    }
+
+    /// Sends a request that creates something. It takes effect once for each rendering of `form`.
+    pub async fn post_once<T: DeserializeOwned>(&self, path: &str, body: &Value, form: &Form) -> Result<T, Problem> {
+        let key = form.non_empty(ONCE).map(|once| Digest::of(format!("{once} {path} {body}").as_bytes()).hex());
+        self.api.post(path, body, key.as_deref()).await
     }
 
     /// Sends a form's request to the API, then redirects the browser to the page `next`.
@@ -100,7 +134,7 @@ impl FromRequestParts<Arc<Site>> for Session {
 
     /// Authenticates the request, selects its project, and moves to the point in time that it asks for, if any.
     async fn from_request_parts(parts: &mut Parts, node: &Arc<Site>) -> Result<Session, PageError> {
-        let index = node.applied.borrow().0;
+        let last_index = node.applied.borrow().0;
         let public = Api::new(node.clone(), "", &parts.extensions)?;
         let version: Version = public.get("/version").await?;
         let cookie_names = Cookies::of(&version);
@@ -124,7 +158,7 @@ impl FromRequestParts<Arc<Site>> for Session {
 
         let zone = cookie(&parts.headers, "forge-zone");
         let mut project = project;
-        let mut index = index;
+        let mut index = last_index;
         let mut clock = Clock::new((node.now)(), zone);
         let mut past = None;
         // An exported log is always shown as a past state, by default at its last event.
@@ -133,7 +167,8 @@ impl FromRequestParts<Arc<Site>> for Session {
             requested = Some(index.to_string());
         }
         if let Some(requested) = requested {
-            let mut at = clock.parse_at(&requested);
+            let at = time_travel::destination(&requested, &clock, last_index);
+            let mut at = at.map_err(|detail| Problem::new(Code::InvalidRequest, detail))?;
             api.at = Some(at.clone());
             // Fetch the project or provider as it was then. The response's headers give the exact index and time.
             let path = format!("/v1/{collection}/{owner}");
@@ -150,8 +185,7 @@ impl FromRequestParts<Arc<Site>> for Session {
             let headers = response.headers().clone();
             let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
             index = header("forge-log-index").parse().unwrap_or(index);
-            // An export ends one event before the last applied one, which was added to create the API key.
-            api.is_at_end = node.is_export && index + 1 >= node.applied.borrow().0;
+            api.is_at_end = node.is_export && index >= last_index;
             let time = text::time(header("forge-log-time")).unwrap_or(clock.now);
             clock = Clock::new(time, zone);
             if project.is_some() {
@@ -169,6 +203,8 @@ impl FromRequestParts<Arc<Site>> for Session {
             clock,
             past,
             index,
+            last_index,
+            rejected: parts.extensions.get().cloned(),
             theme: theme(&parts.headers),
             path: parts.uri.path_and_query().map_or("/", |path| path.as_str()).into(),
         })

@@ -1,7 +1,9 @@
 //! Viewing a past state with `?at=`: the banner, and links that preserve the point in time.
 
 use crate::clock::Clock;
+use crate::links::event_link;
 use axum::http::Uri;
+use forge_api::arguments::ungrouped;
 use forge_api::readable::grouped;
 use forge_event::Timestamp;
 use maud::{Html, html};
@@ -9,7 +11,7 @@ use maud::{Html, html};
 /// Step sizes offered in the banner, in milliseconds.
 const STEPS: [(&str, u64); 3] = [("1 h", 3_600_000), ("1 min", 60_000), ("1 s", 1000)];
 /// Path prefixes that do not accept `at`.
-const WITHOUT_HISTORY: [&str; 4] = ["/ui/", "/files/", "/login", "/jobs/new"];
+const WITHOUT_HISTORY: [&str; 5] = ["/ui/", "/files/", "/login", "/jobs/new", "/docs"];
 
 /// The past state that a page shows.
 pub struct PointInTime {
@@ -25,6 +27,27 @@ pub struct PointInTime {
 pub fn at_parameter(uri: &Uri) -> Option<String> {
     let mut query = form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes());
     query.find(|(name, value)| name == "at" && !value.is_empty()).map(|(_, value)| value.into_owned())
+}
+
+/// Converts an event index or a time, as the user has typed it, to a value of the `at` parameter.
+///
+/// # Errors
+/// A message for the user if it is neither, or if the log has not reached it.
+pub fn destination(given: &str, clock: &Clock, last_index: u64) -> Result<String, String> {
+    let given = given.trim();
+    if let Ok(index) = ungrouped(given.trim_start_matches("event ")).parse::<u64>() {
+        if !(1..=last_index).contains(&index) {
+            return Err(format!("the log has no such event yet; enter an index from 1 to {}", grouped(last_index)));
+        }
+        return Ok(index.to_string());
+    }
+    match clock.parse(given) {
+        Some(time) if time <= clock.now => Ok(time.to_string()),
+        Some(time) => Err(format!("{} is after the end of the log, at {}", clock.full(time), clock.full(clock.now))),
+        None => Err(format!(
+            "`{given:.40}` is not a time or an event index; write `9:30`, `2h`, `2026-12-20 14:30` or `18311`"
+        )),
+    }
 }
 
 /// Replaces or removes the `at` parameter of `path`.
@@ -64,7 +87,7 @@ impl PointInTime {
         html! {
             p class="banner" role="status" {
                 @if self.is_export { "Exported log" } @else { "Historical view" }
-                " as of " (clock.full(self.time)) " (event " (grouped(index)) "). "
+                " as of " (clock.full(self.time)) " (event " (event_link(index)) "). "
                 span {
                     "Earlier: "
                     @for (name, ms) in STEPS { (step(name, self.time.0.saturating_sub(ms))) }

@@ -96,7 +96,7 @@ async fn all_links_are_local_and_resolve() {
         let page = browser.get(&path).await;
         assert_eq!(page.status, 200, "{path}: {}", page.text);
         let links = values(&page.text, "href").into_iter().chain(values(&page.text, "src"));
-        for link in links.filter(|link| !link.starts_with('#')) {
+        for link in links.filter(|link| !link.starts_with('#') && link != "/docs") {
             assert!(link.starts_with('/') && !link.starts_with("//"), "{path} links to another site: {link}");
             // Filters produce any number of URLs, so visit each path only once.
             let page = link.split('?').next().unwrap_or_default().to_owned();

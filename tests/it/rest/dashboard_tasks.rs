@@ -55,7 +55,7 @@ async fn command_is_tabulated_plotted_and_retried_without_trusting_its_output() 
     let past = browser.get(&format!("{path}?at={}", job.finished(&client).await["updated_index"])).await;
     assert!(past.status == 200 && past.text.contains("Individual tasks cannot be shown as of a past"), "{}", past.text);
 
-    let form = "failed_only=true&memory_bytes=0.125&time_limit=2h";
+    let form = "failed_only=true&requirements/memory_bytes=0.125&time_limit=2h";
     let retry = browser.send(Method::POST, &format!("{path}/retry"), &[("origin", &*client.url)], form).await;
     assert_eq!(retry.status, 303, "{}", retry.text);
     let retried = client.get(&format!("/v1{}?until=terminal&wait=60s", retry.location)).await.is(200).json();

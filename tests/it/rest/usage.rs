@@ -82,7 +82,7 @@ async fn agent_shows_its_load_tasks_and_failures_but_not_to_other_projects() {
 
     let page = Browser::log_in(&ben).await.get(&format!("/agents/{agent}")).await.text;
     let link = format!("/jobs/{}/tasks/0", running.id);
-    assert!(page.contains(&link) && page.contains("exited with code 3"), "{page}");
+    assert!(page.contains(&link) && page.contains("Exited with code 3"), "{page}");
 
     let other = cluster.project("other").await;
     let request = json!({"label": "eve", "scopes": ["jobs:read", "agents:admin"], "project": other});

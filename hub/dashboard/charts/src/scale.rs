@@ -62,7 +62,8 @@ pub(crate) fn tick_label(value: f64) -> String {
     let units = [(1e12, 1e12, "T"), (1e9, 1e9, "B"), (1e6, 1e6, "M"), (1e4, 1e3, "k")];
     match units.into_iter().find(|(least, ..)| value.abs() >= *least) {
         Some((_, scale, suffix)) if value.abs() < 1e15 => rounded_to(value / scale, 7) + suffix,
-        _ => rounded_to(value, 8),
+        // A number of four digits may be a year, so it has no thousands separator.
+        _ => rounded_to(value, 10).replace(',', ""),
     }
 }
 
@@ -79,7 +80,7 @@ mod tests {
         assert_eq!(labels(0.0, 80.0, false), ["0", "20", "40", "60", "80"]);
         assert_eq!(labels(0.0, 2.6e9, false), ["0", "500M", "1B", "1.5B", "2B", "2.5B"]);
         assert_eq!(labels(10.0, 250.0, true), ["10", "20", "50", "100", "200"]);
-        assert_eq!(labels(800.0, 2e6, true), ["1,000", "10k", "100k", "1M"]);
+        assert_eq!(labels(800.0, 2e6, true), ["1000", "10k", "100k", "1M"]);
     }
 
     #[test]

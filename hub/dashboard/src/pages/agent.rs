@@ -1,24 +1,32 @@
 //! The agent page: status, tasks, trust level, hardware, earnings and operator actions.
 
-use super::{agents, explanation, providers};
+use super::{agents, events, explanation, providers};
 use crate::api::with_query;
-use crate::components::{Properties, confirmation, link, page_header, sentence, status, table};
-use crate::form::Form;
+use crate::components::{Properties, link, page_header, sentence, status, table};
+use crate::forms::Form;
+use crate::forms::action::Action;
+use crate::forms::input::Input;
 use crate::layout::{self, Page};
+use crate::links::{event_link, id_link};
 use crate::security::PageResult;
 use crate::session::Session;
 use axum::extract::Path;
 use forge_api::Problem;
 use forge_api::agent::{Agent, AgentState, MeasuredRate, Provider, TrustLevel};
 use forge_api::agent_tasks::{AgentTasks, FailedAttempt, RunningTask};
+use forge_api::arguments::ungrouped;
 use forge_api::readable::{grouped, rounded_to};
 use forge_api::requests::{ClearanceRequest, JustificationRequest, RemovalRequest, SettlementRequest};
 use forge_event::Permission;
 use maud::{Html, html};
 use serde_json::json;
 
+/// The types of the events that incriminate or penalise an agent, and how many of them its page lists.
+const EVIDENCE_TYPES: &str = "agent.proven_wrong,agent.quarantined,agent.removed,credit.forfeited,credit.returned";
+const EVIDENCE_MAX: &str = "20";
+
 /// An operator action that changes the trust level.
-struct Action {
+struct TrustChange {
     /// The last segment of the API path.
     verb: &'static str,
     label: &'static str,
@@ -27,20 +35,20 @@ struct Action {
     from: &'static [TrustLevel],
 }
 
-const ACTIONS: [Action; 3] = [
-    Action {
+const TRUST_CHANGES: [TrustChange; 3] = [
+    TrustChange {
         verb: "release",
         label: "Release",
         description: "The agent leaves quarantine and returns to probation.",
         from: &[TrustLevel::Quarantined],
     },
-    Action {
+    TrustChange {
         verb: "quarantine",
         label: "Quarantine",
         description: "The agent gets one shard at a time, and every result is spot-checked until enough are confirmed.",
         from: &[TrustLevel::Trusted, TrustLevel::Probation],
     },
-    Action {
+    TrustChange {
         verb: "remove",
         label: "Remove",
         description: "The agent is removed permanently, and its shards are reassigned.",
@@ -63,11 +71,11 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
         @if !agent.host.is_empty() { span { (agent.host) } }
         span { (agents::region_and_class(&agent)) }
         @if agent.anchor { span title="Run by the operator; its results settle disputes" { "Anchor" } }
-        @if may_inspect { (link(&with_query("/log", [("type", "agent.*"), ("subject", &*id)]), "View events")) }
+        @if may_inspect && session.may(Permission::ReadEvents) { (link(&with_query("/log", [("type", "agent.*"), ("subject", &*id)]), "View events")) }
     };
-    let actions = html! { @if may_inspect && session.past.is_none() { (actions(&session, &agent)) } };
+    let evidence = evidence(&session, &agent).await?;
     let main = html! {
-        (page_header(&title, Some(details), actions))
+        (page_header(&title, Some(details), actions(&session, &agent)))
         (stats(&agent))
         div class="with-sidebar" {
             div {
@@ -82,9 +90,10 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
                     section #trust-level {
                         h2 { "Last trust level change" }
                         p { (sentence(&change.text)) }
-                        p class="muted" { (session.clock.minutes(&change.since)) ", event " (grouped(change.index)) }
+                        p class="muted" { (session.clock.minutes(&change.since)) ", event " (event_link(change.index)) }
                     }
                 }
+                (evidence)
                 @if let Some(explanation) = &explanation { (explanation::section(&session, explanation)) }
                 @if !agent.reviews.is_empty() { (reviews(&session, &agent)) }
                 @if !agent.outvoted_in.is_empty() { (outvoted_in(&session, &agent)) }
@@ -108,44 +117,66 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
         }
     };
     let is_live = agent.trust_level != TrustLevel::Removed;
-    Ok(layout::page(&session, Page { title: &title, tab: "/agents", command: &command, is_live, main }))
+    Ok(layout::page(&session, Page { title: &title, tab: "/agents", command: &command, is_live, main }).await)
 }
 
-/// Renders the buttons that drain the agent or change its trust level.
+fn action(agent: &Agent, verb: &str) -> Action {
+    Action::new(format!("/agents/{}/{verb}", agent.id))
+}
+
+/// Renders the buttons with which the user may drain the agent or change its trust level.
 fn actions(session: &Session, agent: &Agent) -> Html {
+    let is_gone = agent.trust_level == TrustLevel::Removed || agent.state == AgentState::Retired;
+    let is_up_to_operator = agent.anchor || agent.drain.as_ref().is_some_and(|drain| !drain.by_provider);
+    let may_drain = !(session.is_provider() && is_up_to_operator);
     html! {
-        @if agent.drain.is_some() {
-            form method="post" action={ "/agents/" (agent.id) "/undrain" } {
-                button title="Assign shards to the agent again" { "Lift drain" }
+        @if session.may_change(Permission::ManageAgents) && !is_gone {
+            @if may_drain && agent.drain.is_some() {
+                (action(agent, "undrain").form(session, "Lift drain", ""))
+            } @else if may_drain {
+                (action(agent, "drain").form(session, "Drain", ""))
             }
-        } @else if agent.trust_level != TrustLevel::Removed {
-            form method="post" action={ "/agents/" (agent.id) "/drain" } {
-                button title="Finish the current shards and accept no new ones until the drain is lifted" { "Drain" }
+            @if session.is_provider() {
+                (action(agent, "retire")
+                    .note("The agent can never connect again. You keep what it has earned.")
+                    .menu(session, "Retire", "Retire agent", "danger"))
             }
         }
-        @if session.is_provider() && agent.state != AgentState::Retired && agent.trust_level != TrustLevel::Removed {
-            (confirmation("Retire", "danger", &format!("/agents/{}/retire", agent.id), html! {
-                p { "The agent can never connect again. You keep what it has earned." }
-                button class="danger" { "Retire agent" }
-            }))
-        }
-        @for action in ACTIONS.iter().filter(|action| !session.is_provider() && action.from.contains(&agent.trust_level)) {
-            @let class = if action.verb == "remove" { "danger" } else { "" };
-            (confirmation(action.label, class, &format!("/agents/{}/{}", agent.id, action.verb), html! {
-                p { (action.description) }
-                label { "Reason" input name="reason" required; }
-                @if action.verb == "remove" {
-                    label { "Verdict" select name="verdict" {
-                        option value="" { "None" }
-                        option value="dishonest" {
-                            "Dishonest: mark its results as suspect and refund its held earnings"
-                        }
-                    } }
-                }
-                button class=(class) { (action.label) " agent" }
-            }))
+        @if session.may_change(Permission::ControlTrust) {
+            @for change in TRUST_CHANGES.iter().filter(|change| change.from.contains(&agent.trust_level)) {
+                (trust_menu(session, agent, change))
+            }
         }
     }
+}
+
+fn trust_menu(session: &Session, agent: &Agent, change: &TrustChange) -> Html {
+    let mut action =
+        action(agent, change.verb).note(change.description).input(Input::text("reason", "Reason").required(), "");
+    let is_removal = change.verb == "remove";
+    if is_removal {
+        let verdicts =
+            [("", "None"), ("dishonest", "Dishonest: mark its results as suspect and refund its held earnings")];
+        action = action.input(Input::text("verdict", "Verdict").choices(verdicts), "");
+    }
+    action.menu(session, change.label, &format!("{} agent", change.label), if is_removal { "danger" } else { "" })
+}
+
+/// Lists the events that show why an agent is distrusted, and what that has cost its provider.
+async fn evidence(session: &Session, agent: &Agent) -> Result<Html, Problem> {
+    if !agent.is_barred() || !session.may(Permission::ReadEvents) {
+        return Ok(html! {});
+    }
+    let mut api = session.api.clone();
+    // An agent's events belong to no project.
+    api.project = None;
+    let query = [("subject", agent.id.as_str()), ("type", EVIDENCE_TYPES), ("order", "desc"), ("limit", EVIDENCE_MAX)];
+    let (found, _) = api.events(&with_query("/v1/events", query)).await?;
+    Ok(html! {
+        @if !found.data.is_empty() {
+            section #evidence { h2 { "Evidence and penalties" } (events::table(session, &found.data)) }
+        }
+    })
 }
 
 /// Renders the agent's counters. Leases beyond its number of CPUs count as queued.
@@ -165,13 +196,13 @@ fn reviews(session: &Session, agent: &Agent) -> Html {
         section #reviews {
             h2 { "Earnings under review" }
             @for review in &agent.reviews {
-                p { (review.to_string()) }
+                p { (sentence(&review.to_string())) }
                 @if session.may_change(Permission::OperateCluster) {
-                    (confirmation("Settle", "", &format!("/agents/{}/settle", agent.id), html! {
-                        input type="hidden" name="project" value=(review.project);
-                        label { "Credits to refund" input name="refund" value="0" required inputmode="decimal"; }
-                        button { "Refund and release the rest" }
-                    }))
+                    (action(agent, "settle")
+                        .variant(&review.project)
+                        .hidden("project", &review.project)
+                        .input(Input::text("refund", "Credits to refund").required(), "0")
+                        .menu(session, "Settle", "Refund and release the rest", ""))
                 }
             }
         }
@@ -185,11 +216,11 @@ fn outvoted_in(session: &Session, agent: &Agent) -> Html {
             @for outvoted in &agent.outvoted_in {
                 p { (sentence(&format!("it was outvoted {outvoted}"))) }
                 @if session.may_change(Permission::SetPolicy) {
-                    form method="post" action={ "/agents/" (agent.id) "/clear" } {
-                        input type="hidden" name="project" value=(outvoted.project);
-                        button title="Let the agent run this project’s jobs again even if their results are not \
-                            verified" { "Clear" }
-                    }
+                    (action(agent, "clear")
+                        .variant(&outvoted.project)
+                        .hidden("project", &outvoted.project)
+                        .note("The agent may run this project’s jobs again, even if their results are not verified.")
+                        .menu(session, "Clear", "Clear agent", ""))
                 }
             }
         }
@@ -203,7 +234,7 @@ fn set_aside_by(session: &Session, agent: &Agent) -> Html {
             p class="muted" { "These jobs stopped using this agent for a while, because their tasks failed here and \
                 succeeded elsewhere." }
             @for by in &agent.set_aside_by {
-                p { (link(&format!("/jobs/{}", by.job), &by.job)) ", " (session.clock.minutes(&by.at)) }
+                p { (id_link(&by.job)) ", " (session.clock.minutes(&by.at)) }
             }
         }
     }
@@ -242,7 +273,7 @@ fn recent_failures(session: &Session, failures: &[FailedAttempt]) -> Html {
             tr {
                 th scope="row" { (task_link(&failure.job, failure.task)) }
                 td class="hide-sm" { @if let Some(at) = &failure.attempt.finished_at { (session.clock.seconds(at)) } }
-                td class="wrap" { @if let Some(detail) = &failure.attempt.detail { (detail) } }
+                td class="wrap" { @if let Some(detail) = &failure.attempt.detail { (sentence(detail)) } }
             }
         }
     };
@@ -315,13 +346,13 @@ pub async fn change(session: Session, Path((id, verb)): Path<(String, String)>, 
     } else if verb == "clear" {
         session.post_and_redirect(&path, &ClearanceRequest { project: form.get("project").into() }, &next).await
     } else if verb == "settle" {
-        let request = SettlementRequest { project: form.get("project").into(), refund: form.get("refund").into() };
+        let request = SettlementRequest { project: form.get("project").into(), refund: ungrouped(form.get("refund")) };
         session.post_and_redirect(&path, &request, &next).await
     } else if verb == "remove" {
         let dishonest = Some(form.get("verdict") == "dishonest");
         let request = RemovalRequest { reason: form.get("reason").into(), dishonest, refund: dishonest };
         session.post_and_redirect(&path, &request, &next).await
-    } else if ACTIONS.iter().any(|action| action.verb == verb) {
+    } else if TRUST_CHANGES.iter().any(|change| change.verb == verb) {
         session.post_and_redirect(&path, &JustificationRequest { reason: form.get("reason").into() }, &next).await
     } else {
         Err(Problem::not_found(format!("action {verb}")).into())

@@ -97,7 +97,7 @@ pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult 
     let main = html! {
         (page_header("Agents", None, actions))
         @if !pools.is_empty() { (pool_table(&pools)) }
-        @if summary.total == 0 {
+        @if summary.total == 0 && summary.unlisted == 0 {
             (empty_state("No agents", html! {
                 p class="muted" {
                     "Jobs run on agents. A machine appears here as soon as its agent "
@@ -105,7 +105,7 @@ pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult 
                     @else { "may run this project’s commands." }
                 }
             }))
-        } @else {
+        } @else if summary.total > 0 {
             (stats.stats())
             @if summary.groups.len() > 1 { (groups(&summary.groups)) }
             section #agents {
@@ -124,9 +124,24 @@ pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult 
             }
             @if let Some(settings) = &verification_settings { (verification(&session, settings)) }
         }
+        @if !session.may(Permission::InspectAgents) { (unlisted(summary.unlisted)) }
     };
     let command = "forge agent list";
-    Ok(layout::page(&session, Page { title: "Agents", tab: "/agents", command, is_live: true, main }))
+    Ok(layout::page(&session, Page { title: "Agents", tab: "/agents", command, is_live: true, main }).await)
+}
+
+/// Tells a project's member about the agents that they cannot see.
+fn unlisted(count: u64) -> Html {
+    html! {
+        section #unlisted {
+            h2 { "Agents for built-in jobs" }
+            p {
+                "Only the agents that may run this project’s commands are listed. "
+                @if count > 0 { "Its built-in jobs can also use " (counted(count, "other connected agent")) ". " }
+                "Such an agent’s ID appears on a job’s page, but only its provider and the operators see its details."
+            }
+        }
+    }
 }
 
 fn pool_table(pools: &[Pool]) -> Html {

@@ -1,7 +1,8 @@
 //! The page that explains why the scheduler assigned an attempt to its agent.
 
-use crate::components::{MISSING, id_link, link, page_header, sentence, table};
+use crate::components::{MISSING, link, page_header, sentence, table};
 use crate::layout::{self, Page};
+use crate::links::{event_link, id_link};
 use crate::security::PageResult;
 use crate::session::Session;
 use axum::extract::Path;
@@ -17,8 +18,8 @@ pub async fn show(session: Session, Path((job, shard, attempt)): Path<(String, S
         session.api.get(format!("/v1/attempts/{job}.{shard}.{attempt}/explain")).await?;
     let title = format!("Assignment of {}", explanation.attempt);
     let details = html! {
-        span { "Agent " (id_link(&session, &explanation.agent)) }
-        span { "Event " (explanation.assigned_index) }
+        span { "Agent " (id_link(&explanation.agent)) }
+        span { "Event " (event_link(explanation.assigned_index)) }
         (link(&format!("/jobs/{job}/shards/{shard}"), "All attempts"))
     };
     let others = explanation.others.iter().map(|group| {
@@ -35,7 +36,7 @@ pub async fn show(session: Session, Path((job, shard, attempt)): Path<(String, S
             p { (sentence(&explanation.why_agent)) }
             @if !explanation.compared.is_empty() {
                 h3 { "Compared agents" }
-                (table(&COMPARED_COLUMNS, explanation.compared.iter().map(|agent| row(&session, agent))))
+                (table(&COMPARED_COLUMNS, explanation.compared.iter().map(row)))
             }
             @if !explanation.others.is_empty() {
                 h3 { "Other agents" }
@@ -44,13 +45,13 @@ pub async fn show(session: Session, Path((job, shard, attempt)): Path<(String, S
         }
     };
     let command = format!("forge explain {}", explanation.attempt);
-    Ok(layout::page(&session, Page { title: &title, tab: "/jobs", command: &command, is_live: false, main }))
+    Ok(layout::page(&session, Page { title: &title, tab: "/jobs", command: &command, is_live: false, main }).await)
 }
 
-fn row(session: &Session, agent: &ComparedAgent) -> Html {
+fn row(agent: &ComparedAgent) -> Html {
     html! {
         tr {
-            td { @if let Some(id) = &agent.id { (id_link(session, id)) } @else { "Another agent" } }
+            td { @if let Some(id) = &agent.id { (id_link(id)) } @else { "Another agent" } }
             td { (sentence(&agent.verdict)) }
             td class="num" { (agent.cost.as_ref().map_or(MISSING.into(), |cost| cost.total())) }
             td { (agent.cost.as_ref().map_or(MISSING.into(), |cost| cost.parts())) }

@@ -3,8 +3,10 @@
 use super::latency;
 use crate::api::with_query;
 use crate::components::{MISSING, Properties, empty_state, label, link, page_header, status, table};
-use crate::form::Form;
+use crate::forms::Form;
+use crate::forms::action::Action;
 use crate::layout::{self, Page};
+use crate::links::id_link;
 use crate::security::PageResult;
 use crate::session::Session;
 use forge_api::agent::NodeInvite;
@@ -31,13 +33,15 @@ const COLUMNS: [(&str, &str); 9] = [
 pub async fn show(session: Session) -> PageResult {
     if session.past.is_some() {
         let main = html! {
-            (page_header("Cluster", Some(event_links()), html! {}))
+            (page_header("Cluster", Some(event_links(&session)), html! {}))
             (empty_state("No historical data", html! {
                 p class="muted" { "The log records leader and membership changes, but not node health." }
             }))
         };
         let command = "forge audit events --type node.*";
-        return Ok(layout::page(&session, Page { title: "Cluster", tab: "/cluster", command, is_live: false, main }));
+        return Ok(
+            layout::page(&session, Page { title: "Cluster", tab: "/cluster", command, is_live: false, main }).await
+        );
     }
     let cluster: Cluster = session.api.get("/v1/cluster").await?;
     let is_admin = session.may(Permission::OperateCluster);
@@ -49,9 +53,9 @@ pub async fn show(session: Session) -> PageResult {
         .add("Committed events", grouped(cluster.committed));
     let details = html! {
         span class="id" title=(cluster.id) { (cluster.id.chars().take(12).collect::<String>()) }
-        (event_links())
+        (event_links(&session))
     };
-    let actions = html! { @if is_admin { form method="post" action="/cluster/invite" { button { "Add node…" } } } };
+    let actions = html! { @if is_admin { (Action::new("/cluster/invite").form(&session, "Add node…", "")) } };
     let has_actions_column = is_admin && cluster.members.len() > 1;
     let mut columns = COLUMNS.to_vec();
     if has_actions_column {
@@ -84,7 +88,7 @@ pub async fn show(session: Session) -> PageResult {
         (latency::section(&session).await?)
     };
     let command = "forge cluster status";
-    Ok(layout::page(&session, Page { title: "Cluster", tab: "/cluster", command, is_live: true, main }))
+    Ok(layout::page(&session, Page { title: "Cluster", tab: "/cluster", command, is_live: true, main }).await)
 }
 
 /// Lists the files of which no node has an intact copy, with the jobs that they affect.
@@ -93,7 +97,7 @@ fn lost_files(damage: &Damage) -> Html {
         html! {
             tr {
                 th scope="row" { (blob.name.as_deref().unwrap_or("Unnamed")) }
-                td { @for job in &blob.jobs { (link(&format!("/jobs/{job}"), job)) " " } }
+                td { @for job in &blob.jobs { (id_link(job)) " " } }
                 td class="id muted hide-sm" title=(blob.digest) { (readable::digest(&blob.digest).unwrap_or_default()) }
                 td class="num" { (bytes(blob.bytes)) }
             }
@@ -109,7 +113,10 @@ fn lost_files(damage: &Damage) -> Html {
     }
 }
 
-fn event_links() -> Html {
+fn event_links(session: &Session) -> Html {
+    if !session.may(Permission::ReadLog) {
+        return html! {};
+    }
     html! {
         (link(&with_query("/log", [("type", "leader.started")]), "Leader changes"))
         (link(&with_query("/log", [("type", "node.*")]), "Membership changes"))
@@ -133,9 +140,7 @@ fn row(session: &Session, member: &Member, has_actions: bool) -> Html {
             @if has_actions {
                 td class="num" {
                     @if is_follower && member.state == MemberState::Healthy {
-                        form method="post" action="/cluster/leader" {
-                            button class="link" name="node" value=(member.id) { "Make leader" }
-                        }
+                        (Action::new("/cluster/leader").variant(&member.id).hidden("node", &member.id).form(session, "Make leader", "link"))
                     }
                 }
             }
@@ -166,5 +171,5 @@ pub async fn invite(session: Session) -> PageResult {
         }
     };
     let command = "forge invite --node";
-    Ok(layout::page(&session, Page { title: "Add node", tab: "/cluster", command, is_live: false, main }))
+    Ok(layout::page(&session, Page { title: "Add node", tab: "/cluster", command, is_live: false, main }).await)
 }

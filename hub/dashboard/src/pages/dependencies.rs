@@ -1,6 +1,7 @@
 //! The jobs that have to succeed before a job starts.
 
 use crate::components::{MISSING, job_summary, link, status, table};
+use crate::links::id_link;
 use crate::session::Session;
 use forge_api::Problem;
 use forge_api::job::Job;
@@ -24,12 +25,12 @@ pub async fn section(session: &Session, job: &Job) -> Result<Html, Problem> {
                 @if let Some(upstream) = &upstream {
                     th scope="row" {
                         (link(&format!("/jobs/{id}"), upstream.name.as_ref().unwrap_or(id)))
-                        @if upstream.name.is_some() { " " span class="id muted" { (id) } }
+                        @if upstream.name.is_some() { " " (id_link(id)) }
                     }
                     td { (status(upstream.state.name())) }
                     td class="wrap hide-sm" { (job_summary(upstream)) }
                 } @else {
-                    th scope="row" { (id) }
+                    th scope="row" { (id_link(id)) }
                     td class="muted" { "Deleted" }
                     td class="hide-sm" {}
                 }

@@ -3,7 +3,9 @@
 use super::providers;
 use crate::api::with_query;
 use crate::components::{link, page_header, table};
-use crate::form::Form;
+use crate::forms::Form;
+use crate::forms::action::Action;
+use crate::forms::input::Input;
 use crate::layout::{self, Page};
 use crate::security::PageResult;
 use crate::session::Session;
@@ -55,46 +57,35 @@ pub async fn show(session: Session) -> PageResult {
         }
     };
     let command = "forge invite --provider";
-    Ok(layout::page(&session, Page { title: "Add agents", tab: "/agents", command, is_live: false, main }))
+    Ok(layout::page(&session, Page { title: "Add agents", tab: "/agents", command, is_live: false, main }).await)
 }
 
 /// Renders the form that creates a token. Only an operator can add a provider or enrol anchors.
 fn form(session: &Session, providers: &BTreeMap<String, Provider>) -> Html {
-    let is_operator = !session.is_provider();
-    html! {
-        form #invite method="post" action="/agents/new" {
-            div class="fields" {
-                label {
-                    span { "Provider" }
-                    select name="provider" {
-                        @for one in providers.values() { option value=(one.id) { (one.name) " (" (one.id) ")" } }
-                        @if is_operator { option value="" { "New provider" } }
-                    }
-                    small { "The owner of the machines." }
-                }
-                @if is_operator {
-                    label #new-provider {
-                        span { "Name of the new provider" }
-                        input name="name" value="my-machines" autocomplete="off" spellcheck="false";
-                    }
-                }
-                label {
-                    span { "Machines" }
-                    select name="reusable" { option value="" { "One" } option value="true" { "Any number" } }
-                    small { "A token for one machine expires after 15 minutes, and one for any number after 7 days." }
-                }
-                @if is_operator {
-                    label {
-                        span { "Trust" }
-                        select name="anchor" { option value="" { "Spot-checked" } option value="true" { "Anchor" } }
-                        small { "An anchor’s result is trusted when agents disagree on a built-in kind of job, so use \
-                            it only for machines that you operate." }
-                    }
-                }
-            }
-            div class="actions" { button class="primary" { "Create token" } }
-        }
+    let is_operator = session.may(Permission::ControlTrust);
+    let mut owners =
+        Vec::from_iter(providers.values().map(|one| (one.id.clone(), format!("{} ({})", one.name, one.id))));
+    let first_owner = owners.first().map(|(id, _)| id.clone()).unwrap_or_default();
+    if is_operator {
+        owners.push((String::new(), "New provider".into()));
     }
+    let owner = Input::text("provider", "Provider").choices(owners).help("The owner of the machines.");
+    let mut action = Action::new("/agents/new").input(owner, first_owner);
+    if is_operator {
+        action = action.input(Input::text("name", "Name of the new provider"), "my-machines");
+    }
+    let machines = Input::text("reusable", "Machines")
+        .choices([("", "One"), ("true", "Any number")])
+        .help("A token for one machine expires after 15 minutes, and one for any number after 7 days.");
+    action = action.input(machines, "");
+    if is_operator {
+        let trust = Input::text("anchor", "Trust").choices([("", "Spot-checked"), ("true", "Anchor")]).help(
+            "An anchor’s result is trusted when agents disagree on a built-in kind of job, so use it only for machines \
+             that you operate.",
+        );
+        action = action.input(trust, "");
+    }
+    action.form(session, "Create token", "primary")
 }
 
 fn agents_url(token: &Enrolment) -> String {
@@ -114,7 +105,7 @@ fn row(session: &Session, token: &Enrolment, providers: &BTreeMap<String, Provid
             td class="num hide-sm" { @if let Some(at) = &token.expires_at { (session.clock.minutes(at)) } @else { "Never" } }
             td class="num" {
                 @if may_invite(session) {
-                    form method="post" action={ "/enrolments/" (token.id) "/revoke" } { button class="link" { "Revoke" } }
+                    (Action::new(format!("/enrolments/{}/revoke", token.id)).form(session, "Revoke", "link"))
                 }
             }
         }
@@ -165,7 +156,8 @@ pub async fn create(session: Session, form: Form) -> PageResult {
         div class="actions" { a class="btn primary" href=(agents_url(&token)) { "View new agents" } }
     };
     let command = format!("forge invite --provider {}", token.provider);
-    Ok(layout::page(&session, Page { title: "Add agents", tab: "/agents", command: &command, is_live: false, main }))
+    Ok(layout::page(&session, Page { title: "Add agents", tab: "/agents", command: &command, is_live: false, main })
+        .await)
 }
 
 pub async fn revoke(session: Session, Path(id): Path<u64>) -> PageResult {

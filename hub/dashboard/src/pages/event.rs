@@ -2,15 +2,16 @@
 
 use super::events;
 use crate::api::with_query;
-use crate::components::{Properties, id_link, inline_code, link, page_header, table};
+use crate::components::{Properties, inline_code, link, page_header, table};
 use crate::layout::{self, Page};
+use crate::links::{event_link, id_link, link_to};
 use crate::security::PageResult;
 use crate::session::Session;
 use axum::extract::Path;
-use forge_api::event::LogEntry;
-use forge_api::event_text::describe;
+use forge_api::event::{EventData, LogEntry};
 use forge_api::readable::grouped;
 use forge_api::{Code, Problem, catalogue, page};
+use forge_event::Event;
 use maud::{Html, html};
 use std::collections::BTreeMap;
 
@@ -19,6 +20,8 @@ use std::collections::BTreeMap;
 const CHAIN_MAX: usize = 8;
 /// Maximum number of links to an event's additional causes, apart from its latest one.
 const OTHER_CAUSES_MAX: usize = 50;
+/// Maximum number of paid results that a payment's page lists.
+const PAID_RESULTS_MAX: usize = 100;
 /// How many later events are searched for an event's consequences. The limit applies once to the whole log, and once to
 /// the events of the same job.
 const SEARCHED_EVENTS: &str = "500";
@@ -40,8 +43,8 @@ pub async fn show(mut session: Session, Path(index): Path<String>) -> PageResult
     };
     let main = html! {
         (page_header(&title, Some(details), html! {}))
-        p { strong { (describe(&event)) } }
-        div #meaning { (overview(&session, &event)) }
+        p { strong { (events::headline(&event)) } }
+        div #meaning { (overview(&event)) }
         section #causes {
             h2 { "Causes" }
             @if event.derived == Some(false) {
@@ -69,7 +72,7 @@ pub async fn show(mut session: Session, Path(index): Path<String>) -> PageResult
         }
     };
     let command = format!("forge audit events {index}");
-    Ok(layout::page(&session, Page { title: &title, tab: "/log", command: &command, is_live: false, main }))
+    Ok(layout::page(&session, Page { title: &title, tab: "/log", command: &command, is_live: false, main }).await)
 }
 
 async fn load(session: &Session, index: u64) -> Result<LogEntry, Problem> {
@@ -104,19 +107,26 @@ async fn consequences(session: &Session, event: &LogEntry) -> Result<Vec<LogEntr
 }
 
 /// Renders what the event's type means, and links to what the event is about.
-fn overview(session: &Session, event: &LogEntry) -> Properties {
+fn overview(event: &LogEntry) -> Properties {
     let known = catalogue::types().iter().find(|known| known.name == event.r#type);
     let job = event.data["job"].as_str();
     let first_shard = event.data["shards"][0][0].as_u64().or(event.data["shard"].as_u64());
     let attempts = job
         .zip(first_shard)
-        .map(|(job, shard)| link(&format!("/jobs/{job}/shards/{shard}"), format!("Who ran shard {shard}, and why")));
-    Properties::new()
+        .map(|(job, shard)| link_to(&format!("{job}.{shard}"), format!("Who ran shard {shard}, and why")));
+    let mut rows = Properties::new()
         .add_if_some("Meaning", known.map(|known| inline_code(&known.meaning)))
         .add_if_some("Usual cause", known.map(|known| inline_code(&known.cause)))
-        .add_if_some("Subject", event.subject.as_ref().map(|subject| id_link(session, subject)))
+        .add_if_some("Subject", event.subject.as_ref().map(|subject| id_link(subject)))
         .add_if_some("History", job.map(|job| link(&format!("/log?subject={job}"), format!("All events of {job}"))))
         .add_if_some("Attempts", attempts)
+        .add_if_some("Paid", events::paid_results(event, PAID_RESULTS_MAX));
+    if let Some(EventData::Fields(Event::AgentProvenWrong(proof))) = event.payload() {
+        rows = rows
+            .add("Wrong result", html! { "Event " (event_link(proof.result.0)) })
+            .add("Contradicted by", html! { @for index in proof.against { "Event " (event_link(index.0)) ". " } });
+    }
+    rows
 }
 
 /// Links to the causes of an event other than the latest one.

@@ -1,13 +1,16 @@
 //! Tables of events.
 
 use crate::components;
+use crate::links::{id_link, link_to, with_links};
 use crate::session::Session;
 use forge_api::event::{EventData, LogEntry};
 use forge_api::event_text::describe;
-use forge_api::readable::{credits, grouped, span};
+use forge_api::readable::{counted, credits, grouped, span};
 use forge_event::Permission;
 use maud::{Html, html};
 
+/// Maximum number of paid results that a row lists for one payment.
+const PAID_RESULTS_MAX: usize = 2;
 const COLUMNS: [(&str, &str); 4] = [("Index", "hide-sm"), ("Time", ""), ("Type", "hide-sm"), ("Description", "")];
 pub const LOG_COLUMNS: [(&str, &str); 6] = [
     ("Index", "hide-sm"),
@@ -23,8 +26,12 @@ const STORY_COLUMNS: [(&str, &str); 4] =
 pub fn table(session: &Session, events: &[LogEntry]) -> Html {
     let rows = events.iter().filter(|event| !is_empty_release(event)).map(|event| {
         // The row of a failure omits the cause, which the job's page already shows at its top.
-        let text = if event.r#type == "job.failed" { "Job failed".into() } else { describe(event) };
-        html! { tr id={ "e" (event.index) } { (leading_cells(session, event)) td { (text) (api_key(event)) } } }
+        let text = html! {
+            @if event.r#type == "job.failed" { "Job failed" (api_key(event)) } @else { (headline(event)) (footnotes(session, event)) }
+        };
+        html! {
+            tr id={ "e" (event.index) } { (leading_cells(session, event)) td class="wrap" { (text) } }
+        }
     });
     components::table(&COLUMNS, rows)
 }
@@ -35,8 +42,8 @@ pub fn log_row(session: &Session, event: &LogEntry) -> Html {
         tr id={ "e" (event.index) } {
             (leading_cells(session, event))
             td class="hide-sm" { (category(event)) }
-            td { @if let Some(subject) = &event.subject { (components::id_link(session, subject)) } }
-            td class="wrap" { (description(session, event)) }
+            td { @if let Some(subject) = &event.subject { (id_link(subject)) } }
+            td class="wrap" { (headline(event)) (footnotes(session, event)) }
         }
     }
 }
@@ -51,10 +58,10 @@ pub fn story(session: &Session, submitted_at: &str, events: &[LogEntry]) -> Html
         let elapsed_ms = session.clock.since(submitted_at).saturating_sub(session.clock.since(&event.at));
         html! {
             tr id={ "e" (event.index) } class=[is_first.then_some("step")] {
-                (index_cell(event))
+                (index_cell(session, event))
                 td class="num nowrap" title=(event.at) { @if is_first { (span(elapsed_ms)) } }
                 td class=(if event.derived == Some(true) { "wrap decision" } else { "wrap fact" }) {
-                    (description(session, event))
+                    (headline(event)) (footnotes(session, event))
                 }
                 td class="id muted hide-sm" { (event.r#type) }
             }
@@ -74,36 +81,60 @@ pub fn category(event: &LogEntry) -> Html {
     }
 }
 
-/// Renders the one-sentence description of an event. For a user who may read the whole log, it links to the event's
-/// page. For anyone else, it expands to show the event's data.
-fn description(session: &Session, event: &LogEntry) -> Html {
+/// Renders the one-sentence description of an event, with links to what it names.
+pub fn headline(event: &LogEntry) -> Html {
+    let is_in_data = |word: &str| event.data.to_string().contains(&format!("\"{word}\""));
+    with_links(&describe(event), event.data["job"].as_str(), is_in_data)
+}
+
+/// Renders what follows an event's headline in a table. A user who may read the whole log gets a link to the event's
+/// page, and anyone else can expand the event's data.
+fn footnotes(session: &Session, event: &LogEntry) -> Html {
     html! {
+        " "
         @if session.may(Permission::ReadLog) {
-            a href={ "/log/" (event.index) } { (describe(event)) }
+            a class="muted small" href={ "/log/" (event.index) } { "Details" }
         } @else {
-            details {
-                summary { (describe(event)) }
+            details class="event-data" {
+                summary { "Details" }
                 pre tabindex="0" { (serde_json::to_string_pretty(&event.data).unwrap_or_default()) }
             }
         }
+        @if let Some(paid) = paid_results(event, PAID_RESULTS_MAX) { small { (paid) } }
         (api_key(event))
     }
+}
+
+/// Renders who has been paid for which shards, if the event is a payment. Each of the first `count_max` shards links to
+/// its results and to its assignment.
+pub fn paid_results(event: &LogEntry, count_max: usize) -> Option<Html> {
+    let EventData::CreditAccrued { job, results, count, .. } = event.payload()? else { return None };
+    let shards = results.iter().flat_map(|paid| paid.shards.iter().map(move |shard| (paid, shard)));
+    Some(html! {
+        @for (paid, shard) in shards.take(count_max) {
+            "Agent " (id_link(&paid.agent)) " for " (id_link(&format!("{job}.{shard}")))
+            " (" (link_to(&format!("{job}.{shard}.{}", paid.attempt), "assignment")) "). "
+        }
+        @if count > count_max as u64 { "And " (counted(count - count_max as u64, "more result")) "." }
+    })
 }
 
 /// Renders an event's index, time and type.
 fn leading_cells(session: &Session, event: &LogEntry) -> Html {
     html! {
-        (index_cell(event))
+        (index_cell(session, event))
         td class="nowrap" { (session.clock.seconds(&event.at)) }
         td class="id muted hide-sm" { (event.r#type) }
     }
 }
 
 /// Renders an event's index, which links to its job, or the overview, as of that event.
-fn index_cell(event: &LogEntry) -> Html {
+fn index_cell(session: &Session, event: &LogEntry) -> Html {
     // The subject of a shard's event is `JOB.SHARD`.
     let page = match event.subject.as_deref().and_then(|subject| subject.split('.').next()) {
-        Some(job) if job.starts_with('j') => format!("/jobs/{job}"),
+        Some(job) if job.starts_with('j') && session.may(Permission::ReadJobs) && event.r#type != "job.deleted" => {
+            format!("/jobs/{job}")
+        }
         _ => "/".into(),
     };
     html! {

@@ -2,6 +2,7 @@
 
 use crate::charts::bar;
 use crate::components::sentence;
+use crate::links::{id_link, with_links};
 use crate::session::Session;
 use forge_api::explain::Explanation;
 use forge_api::readable::{counted, grouped};
@@ -24,7 +25,7 @@ pub fn section(session: &Session, explanation: &Explanation) -> Html {
                 h3 { "Matching agents are in use by" }
                 dl class="properties left" {
                     @for holder in &explanation.holders {
-                        dt { (holder.name()) }
+                        dt { (with_links(&holder.name(), None, |_| false)) }
                         dd { (holder.resources()) }
                     }
                 }
@@ -71,7 +72,7 @@ pub fn section(session: &Session, explanation: &Explanation) -> Html {
 fn last_failure(explanation: &Explanation) -> Html {
     html! {
         @if let Some(failure) = &explanation.last_failure {
-            h3 { "Output of attempt " code { (failure.attempt) } }
+            h3 { "Output of attempt " (id_link(&failure.attempt)) }
             pre tabindex="0" { (failure.log) }
         }
     }

@@ -1,9 +1,10 @@
 //! Why a job failed, and the action that is most likely to help.
 
-use super::command::retry::field;
+use super::command::retry;
+use super::job::clone_url;
 use crate::components::sentence;
+use crate::links::id_link;
 use crate::session::Session;
-use crate::spec_form;
 use forge_api::explain::Explanation;
 use forge_api::job::{Job, JobError, JobState};
 use forge_api::remedy::{RaisedLimit, Suggestion};
@@ -19,7 +20,7 @@ pub fn section(session: &Session, job: &Job, error: &JobError, explanation: Opti
             }
         };
     }
-    let retry = error.suggestions.iter().find_map(|step| step.retry.as_deref());
+    let limits = error.suggestions.iter().find_map(|step| step.retry.as_deref());
     html! {
         section #failure class="failure with-sidebar" {
             div {
@@ -29,7 +30,8 @@ pub fn section(session: &Session, job: &Job, error: &JobError, explanation: Opti
                 // The error above quotes only the start of the failed attempt's output, so offer all of it.
                 @if let Some(last) = explanation.and_then(|explanation| explanation.last_failure.as_ref()) {
                     details class="advanced" {
-                        summary { "Full output of attempt " (last.attempt) }
+                        summary { "Full output of the last attempt" }
+                        p class="muted small" { "Attempt " (id_link(&last.attempt)) }
                         pre tabindex="0" { (last.log) }
                     }
                 }
@@ -37,7 +39,7 @@ pub fn section(session: &Session, job: &Job, error: &JobError, explanation: Opti
             div {
                 h2 { "Next step" }
                 (steps(&error.suggestions))
-                @if session.may_change_job(job) { (control(job, retry)) }
+                (control(session, job, limits))
             }
         }
     }
@@ -48,22 +50,24 @@ pub fn steps(suggestions: &[Suggestion]) -> Html {
     html! { @for step in suggestions { p { (sentence(&step.change)) } } }
 }
 
-/// Renders a form that retries a failed job with the raised limits in `retry`. `None` means that a retry would not
-/// help, so a link to edit and resubmit the job is rendered instead.
-fn control(job: &Job, retry: Option<&[RaisedLimit]>) -> Html {
-    // If some tasks have succeeded, but not all, the retry keeps their results and runs only the others.
-    let keeps_results = job.tasks().is_some_and(|tasks| (1..tasks.total).contains(&tasks.succeeded));
-    html! {
-        @if let Some(limits) = retry {
-            form class="form" method="post" action={ "/jobs/" (job.id) "/retry" } {
-                @if keeps_results { input type="hidden" name="failed_only" value="true"; }
-                @for (name, label, value) in limits.iter().map(field) {
-                    label { (label) input name=(name) value=(value) required autocomplete="off" spellcheck="false"; }
-                }
-                button class="primary" { @if keeps_results { "Retry unfinished tasks" } @else { "Retry job" } }
+/// Renders a form that retries a failed job with raised `limits`. `None` means that a retry would not help, so a link to
+/// edit and resubmit the job is rendered instead.
+fn control(session: &Session, job: &Job, limits: Option<&[RaisedLimit]>) -> Html {
+    let Some(limits) = limits.filter(|_| session.may_retry(job)) else {
+        return html! {
+            @if let Some(url) = clone_url(session, job) {
+                div class="form" { a class="btn primary" href=(url) { "Edit and resubmit" } }
             }
-        } @else if spec_form::is_offered(&job.kind) {
-            div class="form" { a class="btn primary" href={ "/jobs/new?from=" (job.id) } { "Edit and resubmit" } }
-        }
+        };
+    };
+    let mut action = retry::action(job).variant("suggested");
+    for (input, text) in limits.iter().map(retry::field) {
+        action = action.input(input.required(), text);
+    }
+    // If some tasks have succeeded, but not all, the retry keeps their results and runs only the others.
+    if job.tasks().is_some_and(|tasks| (1..tasks.total).contains(&tasks.succeeded)) {
+        action.hidden("failed_only", "true").form(session, "Retry unfinished tasks", "primary")
+    } else {
+        action.form(session, "Retry job", "primary")
     }
 }

@@ -2,8 +2,10 @@
 
 use super::files::{self, Partial};
 use crate::api::{self, with_query};
-use crate::components::{Properties, confirmation, link, page_header, percent_bar};
-use crate::form::Form;
+use crate::components::{Properties, link, page_header, percent_bar};
+use crate::forms::Form;
+use crate::forms::action::Action;
+use crate::forms::input::Input;
 use crate::layout::{self, Page};
 use crate::result_table::plot::{POINTS_MAX, Sample};
 use crate::result_table::{Cell, Columns, PAGE_SIZE, Row, Table, View, state_tabs};
@@ -89,12 +91,12 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Que
     // The page updates itself while jobs are active or still to be submitted. A group without parameters is not a sweep
     // of known size, and may get another job at any time.
     let is_live = active > 0 || count < group.size || group.parameters.is_empty();
-    Ok(layout::page(&session, Page { title: &title, tab: "/jobs", command: &command, is_live, main }))
+    Ok(layout::page(&session, Page { title: &title, tab: "/jobs", command: &command, is_live, main }).await)
 }
 
 /// Renders the buttons that retry, cancel or delete the group, if the user may do so.
 fn actions(session: &Session, group: &Group, view: &View) -> Html {
-    let url = |verb: &str| with_query(&format!("{}/{verb}", view.path), [("project", &*view.project)]);
+    let action = |verb: &str| Action::new(with_query(&format!("{}/{verb}", view.path), [("project", &*view.project)]));
     let active = group.active_count();
     let retryable_count = group.rows.iter().filter(|row| row.can_be_retried()).count() as u64;
     let is_own = group.id.parse().is_ok_and(|id: GroupId| session.key.user == Some(id.owner.to_string()));
@@ -103,24 +105,18 @@ fn actions(session: &Session, group: &Group, view: &View) -> Html {
         @if session.may_change(Permission::ChangeJobs) && (is_own || may_change_any_job) {
             // Only the group's owner can retry here: anyone else's retries would not join this group.
             @if retryable_count > 0 && is_own {
-                form method="post" action=(url("retry")) {
-                    button class="primary" { "Retry " (counted(retryable_count, "unsuccessful job")) }
-                }
+                (action("retry").form(session, &format!("Retry {}", counted(retryable_count, "unsuccessful job")), "primary"))
             }
             @if active > 0 {
-                (confirmation("Cancel", "danger", &url("cancel"), html! {
-                    p { "This cancels " (counted(active, "active job")) ". The results of finished jobs are kept." }
-                    label { "Reason (optional)" input name="reason"; }
-                    button class="danger" { "Cancel group" }
-                }))
+                (action("cancel")
+                    .note(format!("This cancels {}. The results of finished jobs are kept.", counted(active, "active job")))
+                    .input(Input::text("reason", "Reason (optional)"), "")
+                    .menu(session, "Cancel", "Cancel group", "danger"))
             } @else {
-                (confirmation("Delete", "danger", &url("delete"), html! {
-                    p {
-                        "This deletes " (counted(group.rows.len() as u64, "job"))
-                        " with their results and output files, and cannot be undone."
-                    }
-                    button class="danger" { "Delete group" }
-                }))
+                @let jobs = counted(group.rows.len() as u64, "job");
+                (action("delete")
+                    .note(format!("This deletes {jobs} with their results and output files, and cannot be undone."))
+                    .menu(session, "Delete", "Delete group", "danger"))
             }
         }
     }
@@ -146,18 +142,13 @@ pub async fn delete(session: Session, Path(id): Path<String>) -> PageResult {
 }
 
 /// Resubmits the unsuccessful jobs. If that fails halfway, sending the form again resubmits the rest.
-pub async fn retry(session: Session, Path(id): Path<String>, Query(view): Query<View>) -> PageResult {
+pub async fn retry(session: Session, Path(id): Path<String>, Query(view): Query<View>, form: Form) -> PageResult {
     let group: Group = session.api.get(format!("/v1/groups/{id}")).await?;
-    let retryable: Vec<&GroupRow> = group.rows.iter().filter(|row| row.can_be_retried()).collect();
-    for rows in retryable.chunks(REQUESTS_MAX) {
-        try_join_all(rows.iter().map(|row| retry_job(&session, &row.job))).await?;
+    let retries = group.retries(&json!({})).into_iter().map(|(job, body)| (format!("/v1/jobs/{job}/retry"), body));
+    for some in Vec::from_iter(retries).chunks(REQUESTS_MAX) {
+        try_join_all(some.iter().map(|(path, body)| session.post_once::<IgnoredAny>(path, body, &form))).await?;
     }
     back_to(&id, &view)
-}
-
-/// Resubmits one job. The idempotency key makes a double click harmless.
-async fn retry_job(session: &Session, id: &str) -> Result<IgnoredAny, Problem> {
-    session.api.post(format!("/v1/jobs/{id}/retry"), &json!({}), Some(&format!("retry-{id}"))).await
 }
 
 fn back_to(id: &str, view: &View) -> PageResult {

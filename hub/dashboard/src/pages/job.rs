@@ -6,14 +6,17 @@ use super::result::ResultView;
 use super::{convergence, dependencies, events, explanation, failure, group, timeline, wrong_results};
 use crate::api::with_query;
 use crate::components::{
-    MISSING, Properties, confirmation, label, link, name_of, page_header, progress_bar, sentence, status, unit_of,
+    MISSING, Properties, label, link, name_of, page_header, progress_bar, sentence, status, unit_of,
 };
-use crate::form::Form;
+use crate::forms::Form;
+use crate::forms::action::Action;
+use crate::forms::input::Input;
+use crate::forms::spec;
 use crate::layout::{self, Page};
+use crate::links::{id_link, may_open};
 use crate::result_table::View;
 use crate::security::PageResult;
 use crate::session::Session;
-use crate::spec_form;
 use axum::body::Body;
 use axum::extract::{Path, Query};
 use axum::http::{HeaderMap, Method};
@@ -27,7 +30,7 @@ use forge_api::readable::{self, about, binary_bytes, bytes, counted, credits, gr
 use forge_api::requests::ReasonRequest;
 use forge_api::resources::Resources;
 use forge_api::submit::JobRequest;
-use forge_event::{Digest, JobLimit, Permission};
+use forge_event::JobLimit;
 use maud::{Html, html};
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -112,25 +115,19 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Que
     };
     let verb = if is_final || session.past.is_some() { "job show" } else { "watch" };
     let command = format!("forge {verb} {id}");
-    Ok(layout::page(&session, Page { title: name_of(&job), tab: "/jobs", command: &command, is_live: !is_final, main }))
+    Ok(layout::page(&session, Page { title: name_of(&job), tab: "/jobs", command: &command, is_live: !is_final, main })
+        .await)
 }
 
 /// Renders the job's name, state and owner, with the actions that the user may take.
 fn heading(session: &Session, job: &Job, command: Option<&Command<'_>>) -> Html {
     let details = html! {
         (status(job.state.name()))
-        span class="id" { (job.id) }
+        (id_link(&job.id))
         span { "Submitted " (session.clock.minutes(&job.created_at)) @if let Some(owner) = &job.owner { " by " (owner) } }
         @if let Some(group) = group::link_from(session, job) { span { (group) } }
     };
-    let actions = if session.may_change_job(job) {
-        actions(job, command)
-    } else if job.state.is_final() && session.may_change(Permission::SubmitJobs) {
-        clone_button(job)
-    } else {
-        html! {}
-    };
-    page_header(name_of(job), Some(details), actions)
+    page_header(name_of(job), Some(details), actions(session, job, command))
 }
 
 /// Loads and renders the job's latest events, or a note if loading them times out.
@@ -161,7 +158,7 @@ async fn recent_events(session: &Session, job: &Job) -> Result<Html, Problem> {
 
 /// Returns the request with which the job was submitted. The API leaves the request out when it lists jobs, so for such
 /// a job this returns an empty default.
-pub fn request_of(job: &Job) -> JobRequest {
+fn request_of(job: &Job) -> JobRequest {
     job.request.clone().and_then(|request| JobRequest::read(&request.into()).ok()).unwrap_or_default()
 }
 
@@ -180,49 +177,54 @@ pub fn label_links(job: &Job) -> Html {
     }
 }
 
-/// Renders the buttons that apply in the job's current state.
-fn actions(job: &Job, command: Option<&Command<'_>>) -> Html {
-    let url = |verb: &str| format!("/jobs/{}/{verb}", job.id);
-    let button = |verb: &str, class: &str| {
-        html! { form method="post" action=(url(verb)) { button class=(class) { (label(verb)) } } }
-    };
+/// Renders the buttons that the user may use in the job's current state.
+fn actions(session: &Session, job: &Job, command: Option<&Command<'_>>) -> Html {
+    let action = |verb: &str| Action::new(format!("/jobs/{}/{verb}", job.id));
+    let button = |verb: &str, class: &str| action(verb).form(session, &label(verb), class);
+    let may_change = session.may_change_job(job);
     html! {
-        (super::labels::menu(job))
-        @match job.state {
-            JobState::Planning | JobState::Queued | JobState::Running => (button("pause", "")),
-            JobState::Paused => (button("resume", "primary")),
-            _ => {}
+        @if may_change {
+            (super::labels::menu(session, job))
+            @match job.state {
+                JobState::Planning | JobState::Queued | JobState::Running => (button("pause", "")),
+                JobState::Paused => (button("resume", "primary")),
+                _ => {}
+            }
         }
-        @if job.state.is_final() {
-            (clone_button(job))
-            @if let Some(menu) = command.and_then(Command::retry_menu) {
+        @if job.state.is_final() && let Some(url) = clone_url(session, job) { a class="btn" href=(url) { "Clone" } }
+        @if session.may_retry(job) {
+            @if let Some(menu) = command.and_then(|command| command.retry_menu(session)) {
                 (menu)
-            } @else if job.result.as_ref().is_none_or(|result| result.recalled_index.is_some()) {
+            } @else {
                 // The button is not highlighted for a failed job. Its page suggests a specific remedy, which is
                 // seldom an unchanged retry.
                 (button("retry", if job.state == JobState::Failed { "" } else { "primary" }))
             }
-            (confirmation("Delete", "danger", &url("delete"), html! {
-                p { "This deletes the job, its result and its output files, and cannot be undone. Input files are kept." }
-                button class="danger" { "Delete job" }
-            }))
-        } @else {
-            (confirmation("Cancel", "danger", &url("cancel"), html! {
-                p {
-                    @if job.progress.running > 0 { "This stops " (counted(job.progress.running, &format!("running {}", unit_of(job)))) ". " }
-                    @if job.verification.as_ref().is_some_and(|verification| verification.withheld) {
-                        "The job’s results have not been verified yet, and will be lost. "
-                    } @else if command.is_some() {
-                        "The results of finished tasks are kept. "
-                    }
-                    @if !job.credits.unlimited {
-                        (credits(&job.credits.escrow)) " reserved credits will be released. The "
-                        (credits(&job.credits.spent)) " already spent are not refunded."
-                    }
-                }
-                label { "Reason (optional)" input name="reason"; }
-                button class="danger" { "Cancel job" }
-            }))
+        }
+        @if may_change && job.state.is_final() {
+            (action("delete")
+                .note("This deletes the job, its result and its output files, and cannot be undone. Input files are kept.")
+                .menu(session, "Delete", "Delete job", "danger"))
+        } @else if may_change {
+            (action("cancel")
+                .note(consequences_of_cancelling(job))
+                .input(Input::text("reason", "Reason (optional)"), "")
+                .menu(session, "Cancel", "Cancel job", "danger"))
+        }
+    }
+}
+
+fn consequences_of_cancelling(job: &Job) -> Html {
+    html! {
+        @if job.progress.running > 0 { "This stops " (counted(job.progress.running, &format!("running {}", unit_of(job)))) ". " }
+        @if job.verification.as_ref().is_some_and(|verification| verification.withheld) {
+            "The job’s results have not been verified yet, and will be lost. "
+        } @else if job.tasks().is_some() {
+            "The results of finished tasks are kept. "
+        }
+        @if !job.credits.unlimited {
+            (credits(&job.credits.escrow)) " reserved credits will be released. The "
+            (credits(&job.credits.spent)) " already spent are not refunded."
         }
     }
 }
@@ -270,8 +272,8 @@ fn parameters(job: &Job, request: &JobRequest, command: Option<&Command<'_>>) ->
         rows = add_fields(rows, "", &fields, 0);
     }
     rows.add_if(!job.labels.is_empty(), "labels", label_links(job))
-        .add_if_some("recheck of", job.recheck_of.as_ref().map(|id| link(&format!("/jobs/{id}"), id)))
-        .add_if_some("retry of", job.labels.get(RETRY_OF).map(|id| link(&format!("/jobs/{id}"), id)))
+        .add_if_some("recheck of", job.recheck_of.as_deref().map(id_link))
+        .add_if_some("retry of", job.labels.get(RETRY_OF).map(|id| id_link(id)))
         .section("parameters", if command.is_some() { "Settings" } else { "Parameters" })
 }
 
@@ -391,14 +393,14 @@ pub async fn resume(session: Session, Path(id): Path<String>) -> PageResult {
     session.post_and_redirect(&format!("/v1/jobs/{id}/resume"), &json!({}), &format!("/jobs/{id}")).await
 }
 
-/// Resubmits the job and redirects to the new one. The idempotency key makes a double click harmless.
+/// Resubmits the job and redirects to the new one.
 pub async fn retry(session: Session, Path(id): Path<String>, form: Form) -> PageResult {
-    let request = json!(command::retry::request(&form)?);
-    let key = format!("retry-{id}-{}", Digest::of(request.to_string().as_bytes()).hex());
-    let job: Job = session.api.post(format!("/v1/jobs/{id}/retry"), &request, Some(&key)).await?;
+    let job: Job = session.post_once(&format!("/v1/jobs/{id}/retry"), &command::retry::request(&form)?, &form).await?;
     Ok(Redirect::to(&format!("/jobs/{}", job.id)).into_response())
 }
 
-fn clone_button(job: &Job) -> Html {
-    html! { @if spec_form::is_offered(&job.kind) { a class="btn" href={ "/jobs/new?from=" (job.id) } { "Clone" } } }
+/// Returns the URL of the form that clones a job, if the user can use it.
+pub fn clone_url(session: &Session, job: &Job) -> Option<String> {
+    let url = format!("/jobs/new?from={}", job.id);
+    (spec::is_offered(&job.kind) && may_open(session, &url)).then_some(url)
 }

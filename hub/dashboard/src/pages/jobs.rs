@@ -4,17 +4,18 @@ use super::job_row::JobRow;
 use crate::api::with_query;
 use crate::clock::Clock;
 use crate::components::{self, cli_options, empty_state, link, page_header, pagination, status};
+use crate::forms::spec::KINDS;
 use crate::layout::{self, Page};
+use crate::links::may_open;
 use crate::security::PageResult;
 use crate::session::Session;
-use crate::spec_form::KINDS;
 use axum::extract::Query;
 use axum::response::{IntoResponse, Redirect};
 use forge_api::job::{Job, JobState, JobSummary};
 use forge_api::readable::{counted, grouped};
 use forge_api::user::User;
-use forge_api::{Problem, page};
-use forge_event::{JobId, Permission, Timestamp};
+use forge_api::{Problem, page, text};
+use forge_event::{JobId, Timestamp};
 use maud::{Html, html};
 use serde::Deserialize;
 use std::collections::BTreeSet;
@@ -66,6 +67,9 @@ pub struct Params {
     state: String,
     limit: String,
     page: String,
+    /// When the first page was shown. A page token is valid only with the same filters, so on later pages, "last hour"
+    /// still means the hour before this time.
+    now: String,
 }
 
 impl Params {
@@ -90,8 +94,13 @@ impl Params {
         with_query(path, kept.into_iter().chain([("state", state)]))
     }
 
+    fn clock(&self, present: &Clock) -> Clock {
+        present.at(text::time(&self.now).unwrap_or(present.now))
+    }
+
     /// Resolves the submission time filter to a start and an end timestamp. An empty string means unbounded.
     pub fn period(&self, clock: &Clock) -> [String; 2] {
+        let clock = self.clock(clock);
         let hours_ago = |hours: u64| Timestamp(clock.now.0.saturating_sub(hours * 3_600_000)).to_string();
         let start = match &*self.since {
             "hour" => hours_ago(1),
@@ -135,10 +144,12 @@ impl Params {
         ]
     }
 
-    /// Returns the URL of the next page of jobs. It contains `period` as fixed timestamps, rather than as "today", for
-    /// example, because a page token is valid only with the same filters.
-    fn next_url(&self, period: &[String; 2], token: &str) -> String {
-        with_query("/jobs", self.options(period).into_iter().chain([("limit", &*self.limit), ("page", token)]))
+    /// Returns the URL of the next page of jobs.
+    fn next_url(&self, clock: &Clock, token: &str) -> String {
+        let period = [self.since.clone(), self.until.clone()];
+        let now = if self.since.is_empty() { String::new() } else { self.clock(clock).now.to_string() };
+        let position = [("limit", &*self.limit), ("now", &*now), ("page", token)];
+        with_query("/jobs", self.options(&period).into_iter().chain(position))
     }
 }
 
@@ -170,8 +181,10 @@ pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageRes
     let [_, filters_without_state @ ..] = filters;
     let summary: JobSummary = session.api.get(with_query("/v1/jobs/summary", filters_without_state)).await?;
     let limit = if params.limit.is_empty() { PAGE_SIZE } else { &params.limit };
-    // Each group is collapsed into one row, unless the user is searching or has opened a group.
-    let collapse = if params.search.trim().is_empty() && params.group.is_empty() { "true" } else { "" };
+    // Each group is collapsed into one row, unless the user has opened a group or is looking for particular jobs. A
+    // group's state need not be that of its matching jobs.
+    let is_search = [params.search.trim(), &params.group, &params.state].iter().any(|filter| !filter.is_empty());
+    let collapse = if is_search { "" } else { "true" };
     let query = filters.into_iter().chain([("collapse", collapse), ("limit", limit), ("page_token", &params.page)]);
     let jobs: page::Page<Job> = session.api.get(with_query("/v1/jobs", query)).await?;
     let owners = owners(&session, &params).await?;
@@ -180,7 +193,7 @@ pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageRes
         (name, state_filter(states), if states.is_empty() { summary.total } else { count(&summary, states) })
     });
     let current_tab_total = tabs.iter().find(|(_, state, _)| *state == params.state).map(|(.., total)| *total);
-    let next_url = jobs.next_page_token.as_deref().map(|token| params.next_url(&period, token));
+    let next_url = jobs.next_page_token.as_deref().map(|token| params.next_url(&session.clock, token));
     let details = html! {
         (counted(summary.total, "job"))
         @if let Some(spent) = session.credits(&summary.credits_spent) { ", " (spent) " credits spent" }
@@ -217,11 +230,11 @@ pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageRes
     };
     let command = format!("forge jobs{}", cli_options(params.options(&period)));
     let is_live = params.page.is_empty();
-    Ok(layout::page(&session, Page { title: "Jobs", tab: "/jobs", command: &command, is_live, main }))
+    Ok(layout::page(&session, Page { title: "Jobs", tab: "/jobs", command: &command, is_live, main }).await)
 }
 
 pub fn new_job_button(session: &Session) -> Html {
-    html! { @if session.may_change(Permission::SubmitJobs) { a class="btn primary" href="/jobs/new" { "New job" } } }
+    html! { @if may_open(session, "/jobs/new") { a class="btn primary" href="/jobs/new" { "New job" } } }
 }
 
 /// Returns the names that the owner filter offers.
@@ -235,6 +248,7 @@ fn search_form(params: &Params, owners: &BTreeSet<String>) -> Html {
     html! {
         form class="form" role="search" action="/jobs" {
             @if !params.state.is_empty() { input type="hidden" name="state" value=(params.state); }
+            @if !params.until.is_empty() { label { "Submitted before" input name="until" value=(params.until); } }
             @if !params.group.is_empty() { label { "Group" input name="group" value=(params.group); } }
             label class="wide" {
                 "Search"
@@ -260,6 +274,9 @@ fn search_form(params: &Params, owners: &BTreeSet<String>) -> Html {
                 select name="since" {
                     option value="" { "Any time" }
                     @for (value, name) in PERIODS { option value=(value) selected[value == params.since] { (name) } }
+                    @if !params.since.is_empty() && PERIODS.iter().all(|(value, _)| *value != params.since) {
+                        option value=(params.since) selected { "Since " (params.since) }
+                    }
                 }
             }
             button { "Search" }
@@ -274,7 +291,7 @@ pub fn table(session: &Session, jobs: &[Job]) -> Html {
         return components::table(&Vec::from_iter(columns), jobs.iter().map(|job| row(session, job)));
     }
     let hint = html! {
-        @if session.may_change(Permission::SubmitJobs) {
+        @if may_open(session, "/jobs/new") {
             p class="muted" {
                 (link("/jobs/new", "Submit your first job"))
                 ". The form is prefilled with an option pricing example that takes about a second."
@@ -291,7 +308,7 @@ fn row(session: &Session, job: &Job) -> Html {
     html! {
         tr #(job.id) {
             th scope="row" { a href=(job.url) { (job.name) } }
-            td class="id muted hide-sm" { (job.id) }
+            td class="id hide-sm" { a class="muted" href=(job.url) { (job.id) } }
             td { (status(job.state.name())) }
             td class="wrap" {
                 (job.summary)

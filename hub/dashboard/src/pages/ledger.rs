@@ -3,8 +3,9 @@
 use super::{csv, files, providers};
 use crate::api::{Api, with_query};
 use crate::charts;
-use crate::components::{Properties, empty_state, id_link, link, name_of, page_header, pagination, table};
+use crate::components::{Properties, empty_state, link, name_of, page_header, pagination, table};
 use crate::layout::{self, Page};
+use crate::links::{event_link, id_link};
 use crate::security::PageResult;
 use crate::session::Session;
 use axum::body::Body;
@@ -25,7 +26,8 @@ use std::io;
 const PAGE_SIZE: &str = "50";
 const JOB_COLUMNS: [(&str, &str); 5] =
     [("Job", ""), ("Kind", "hide-sm"), ("User", ""), ("Submitted", "hide-sm"), ("Charged", "num")];
-const ENTRY_COLUMNS: [(&str, &str); 4] = [("Time", ""), ("Type", ""), ("Reference", ""), ("Amount", "num")];
+const ENTRY_COLUMNS: [(&str, &str); 5] =
+    [("Event", ""), ("Time", "hide-sm"), ("Type", ""), ("Reference", ""), ("Amount", "num")];
 
 /// How the ledger page's table is broken down: one row per day, user, job or raw ledger entry.
 #[derive(Clone, Copy, PartialEq, Deserialize, Default)]
@@ -81,12 +83,11 @@ pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult 
     };
 
     // The credits reserved for a job are in an account of its own.
-    let mut reserved = Properties::new();
-    for (account, balance) in accounts(&session, "").await? {
-        if let Account::JobEscrow(id) = account {
-            reserved = reserved.add(id.to_string(), link(&format!("/jobs/{id}"), credits(&balance)));
-        }
-    }
+    let reserved_for = |(account, balance): (Account, String)| match account {
+        Account::JobEscrow(id) => Some(html! { dt { (id_link(&id.to_string())) } dd { (credits(&balance)) } }),
+        _ => None,
+    };
+    let reserved = Vec::from_iter(accounts(&session, "").await?.into_iter().filter_map(reserved_for));
 
     let stats = Properties::new()
         .add("Available credits", credits(&project.available))
@@ -99,14 +100,16 @@ pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult 
             section #spending {
                 (charts::daily_credits("Spending", &session.clock, spent_by_day))
                 nav class="tabs" aria-label="Tables" {
-                    @for by in By::ALL {
+                    @for by in By::ALL.into_iter().filter(|by| *by != By::Job || session.may(Permission::ReadJobs)) {
                         a href={ "/ledger?by=" (by.name()) } aria-current=[(by == params.by).then_some("true")] { (by.tab()) }
                     }
                 }
                 (rows)
             }
             div {
-                @if !reserved.is_empty() { (reserved.section("reserved", "Reserved by job")) }
+                @if !reserved.is_empty() {
+                    section #reserved { h2 { "Reserved by job" } dl class="properties" { @for row in reserved { (row) } } }
+                }
                 @if session.may(Permission::ObserveCluster) { (all_accounts(&session).await?) }
             }
         }
@@ -116,7 +119,7 @@ pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult 
         by => format!("forge ledger spending --by {}", by.name()),
     };
     let is_live = params.page.is_empty();
-    Ok(layout::page(&session, Page { title: "Ledger", tab: "/ledger", command: &command, is_live, main }))
+    Ok(layout::page(&session, Page { title: "Ledger", tab: "/ledger", command: &command, is_live, main }).await)
 }
 
 /// Renders a page of the spending by day or by user.
@@ -169,19 +172,27 @@ async fn entries(session: &Session, params: &Params) -> Result<Html, Problem> {
     let statement: Statement = session.api.get(with_query("/v1/ledger/statements", query)).await?;
     let next_url = params.next_url(statement.next_page_token.as_deref());
     Ok(html! {
-        (table(&ENTRY_COLUMNS, statement.entries.iter().rev().map(|entry| entry_row(session, entry))))
-        (pagination(statement.entries.len(), None, "transaction", next_url))
+        (entry_table(session, &statement, next_url))
         p class="muted" { "A job reserves credits when it starts, and releases what it did not spend." }
     })
+}
+
+/// Renders one page of an account's entries, newest first.
+pub fn entry_table(session: &Session, statement: &Statement, next_url: Option<String>) -> Html {
+    html! {
+        (table(&ENTRY_COLUMNS, statement.entries.iter().rev().map(|entry| entry_row(session, entry))))
+        (pagination(statement.entries.len(), None, "transaction", next_url))
+    }
 }
 
 fn entry_row(session: &Session, entry: &LedgerEntry) -> Html {
     html! {
         tr id={ "e" (entry.index) } {
-            td { (session.clock.seconds(&entry.at)) }
+            td class="nowrap" { (event_link(entry.index)) }
+            td class="hide-sm" { (session.clock.seconds(&entry.at)) }
             td class="id wrap" { (entry.r#type) }
             td {
-                @if let Some(job) = &entry.job { (id_link(session, job)) }
+                @if let Some(job) = &entry.job { (id_link(job)) }
                 @if let Some(reference) = &entry.reference { (reference) }
             }
             td class="num" { (credits(&entry.amount)) }

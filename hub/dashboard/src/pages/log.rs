@@ -4,12 +4,15 @@
 use super::events;
 use crate::api::with_query;
 use crate::components::{
-    Properties, cli_options, empty_state, id_link, link, name_of, page_header, pagination, status, table,
+    Properties, cli_options, empty_state, link, name_of, page_header, pagination, sentence, status, table,
 };
 use crate::layout::{self, Page};
+use crate::links::id_link;
 use crate::security::PageResult;
 use crate::session::Session;
+use crate::time_travel;
 use axum::extract::Query;
+use axum::response::{IntoResponse, Redirect};
 use forge_api::cluster::{Cluster, Pruning};
 use forge_api::job::Job;
 use forge_api::readable::grouped;
@@ -47,10 +50,18 @@ pub struct Params {
     r#type: String,
     subject: String,
     page: String,
+    /// What the user has typed into the form for time travel.
+    go: Option<String>,
 }
 
 /// Shows one page of the event log, newest first, with the form for viewing the dashboard as of a past time.
 pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageResult {
+    let present = session.clock.at(session.api.now());
+    let travel_error = match params.go.as_ref().map(|go| time_travel::destination(go, &present, session.last_index)) {
+        Some(Ok(at)) => return Ok(Redirect::to(&with_query("/log", [("at", &*at)])).into_response()),
+        Some(Err(detail)) => Some(detail),
+        None => None,
+    };
     let job = params.subject.trim().parse::<JobId>().ok();
     if session.may(Permission::ReadLog) || job.is_some() {
         // Do not filter by the selected project. That would hide node and agent events, which have no project, and the
@@ -60,7 +71,7 @@ pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageRes
     if let Some(job) = job {
         return history(&session, job, &params).await;
     }
-    let Params { r#type: types, subject, page } = &params;
+    let Params { r#type: types, subject, page, .. } = &params;
     let filters = [("subject", subject.trim()), ("type", &**types)];
     let query = filters.into_iter().chain([("order", "desc"), ("limit", PAGE_SIZE), ("page_token", page)]);
     let (events, warning) = session.api.events(&with_query("/v1/events", query)).await?;
@@ -90,7 +101,7 @@ pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageRes
     let main = html! {
         (page_header("Log", Some(details), html! {}))
         (stats.stats())
-        (time_travel_form(&session))
+        (time_travel_form(&session, params.go.as_deref().unwrap_or_default(), travel_error.as_deref()))
         section #events {
             h2 { "Events" }
             (filter_form(subject.trim(), types))
@@ -105,8 +116,8 @@ pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageRes
     };
     let follow = if session.past.is_some() { "" } else { " --follow" };
     let command = format!("forge audit events{follow}{}", cli_options(filters));
-    let is_live = page.is_empty();
-    Ok(layout::page(&session, Page { title: "Log", tab: "/log", command: &command, is_live, main }))
+    let is_live = page.is_empty() && params.go.is_none();
+    Ok(layout::page(&session, Page { title: "Log", tab: "/log", command: &command, is_live, main }).await)
 }
 
 /// Shows one page of a job's events, oldest first.
@@ -122,7 +133,8 @@ async fn history(session: &Session, job: JobId, params: &Params) -> PageResult {
 
     let title = format!("History of {}", found.as_ref().map_or(&*id, name_of));
     let details = html! {
-        @if let Some(job) = &found { (status(job.state.name())) (id_link(session, &id)) }
+        @if let Some(job) = &found { (status(job.state.name())) }
+        (id_link(&id))
         span { "Each step has the facts that the hub was told, in bold, and then the decisions that it made." }
     };
     let main = html! {
@@ -140,10 +152,11 @@ async fn history(session: &Session, job: JobId, params: &Params) -> PageResult {
     };
     let command = format!("forge job events {id}");
     let is_live = found.is_some_and(|job| !job.state.is_final());
-    Ok(layout::page(session, Page { title: &title, tab: "/log", command: &command, is_live, main }))
+    Ok(layout::page(session, Page { title: &title, tab: "/log", command: &command, is_live, main }).await)
 }
 
-fn time_travel_form(session: &Session) -> Html {
+/// Renders the forms for time travel, with what the user has `typed` and why that leads nowhere.
+fn time_travel_form(session: &Session, typed: &str, error: Option<&str>) -> Html {
     html! {
         section #time-travel {
             h2 { "Time travel" }
@@ -151,14 +164,16 @@ fn time_travel_form(session: &Session) -> Html {
             form class="form" action="/log" {
                 label class="wide" {
                     "Time or event index"
-                    input name="at" required placeholder="14:30 or 18311" spellcheck="false";
+                    input name="go" value=(typed) required placeholder="14:30, 2h or 18311" spellcheck="false"
+                        aria-invalid=[error.map(|_| "true")];
                 }
                 button { "Go" }
             }
+            @if let Some(error) = error { p role="alert" { span class="status error" { span { (sentence(error)) } } } }
             form class="form" action="/log" {
                 label class="wide" {
                     "Position in the log"
-                    input type="range" name="at" min="1" max=(session.index) value=(session.index);
+                    input type="range" name="go" min="1" max=(session.last_index) value=(session.index);
                 }
                 button { "Go" }
             }

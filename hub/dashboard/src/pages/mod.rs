@@ -24,6 +24,7 @@ pub mod ledger;
 pub mod log;
 pub mod new_job;
 pub mod overview;
+pub mod payments;
 pub mod providers;
 pub mod result;
 pub mod shard;

@@ -1,15 +1,19 @@
 //! The provider list and the provider page: earnings and payouts.
 
-use super::{csv, files};
+use super::{csv, files, payments};
 use crate::api::with_query;
 use crate::charts;
-use crate::components::{Properties, confirmation, id_link, label, link, page_header, pagination, table};
-use crate::form::Form;
+use crate::components::{Properties, label, link, page_header, pagination, table};
+use crate::forms::Form;
+use crate::forms::action::Action;
+use crate::forms::input::Input;
 use crate::layout::{self, Page};
+use crate::links::{id_link, may_open};
 use crate::security::PageResult;
 use crate::session::Session;
 use axum::extract::{Path, Query};
 use forge_api::agent::Provider;
+use forge_api::arguments::ungrouped;
 use forge_api::books::{DailyEarnings, HeldEarnings};
 use forge_api::ledger::{Payout, PayoutState};
 use forge_api::readable::{credits, grouped};
@@ -82,9 +86,7 @@ pub async fn list(session: Session) -> PageResult {
         html! {
             tr #(provider.id) {
                 th scope="row" {
-                    a href={ "/providers/" (provider.id) } {
-                        (provider.name) } " " span class="id muted" { (provider.id)
-                    }
+                    a href={ "/providers/" (provider.id) } { (provider.name) } " " span class="muted" { (id_link(&provider.id)) }
                 }
                 @for ((_, class), amount) in amounts(provider) { td class=(class) { (amount) } }
             }
@@ -105,7 +107,7 @@ pub async fn list(session: Session) -> PageResult {
         section #providers { h2 { "Earnings" } (table(&COLUMNS, rows)) }
     };
     let command = "forge provider list";
-    Ok(layout::page(&session, Page { title: "Providers", tab: "/agents", command, is_live: true, main }))
+    Ok(layout::page(&session, Page { title: "Providers", tab: "/agents", command, is_live: true, main }).await)
 }
 
 /// Shows a provider's page: its earnings, the earnings that are not payable yet, and its payouts.
@@ -115,8 +117,10 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(params): Query
     let recent = session.api.get::<page::Page<Payout>>(payouts_path).await?.data;
     let (pending, history): (Vec<_>, Vec<_>) = recent.iter().partition(|payout| payout.state == PayoutState::Pending);
     let details = html! {
-        span class="id" { (id) }
+        (id_link(&id))
         (link(&format!("/agents?provider={id}"), "View agents"))
+        @let payments = payments::url(&id, "");
+        @if may_open(&session, &payments) { (link(&payments, "View payments")) }
         @if session.has_receipts() { a href={ "/providers/" (id) "/receipt" } download { "Download receipt" } }
     };
     let main = html! {
@@ -140,7 +144,8 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(params): Query
     let title = format!("Provider {id}");
     let command = format!("forge ledger earnings {id}");
     let tab = if session.is_provider() { "/providers" } else { "/agents" };
-    Ok(layout::page(&session, Page { title: &title, tab, command: &command, is_live: params.page.is_empty(), main }))
+    Ok(layout::page(&session, Page { title: &title, tab, command: &command, is_live: params.page.is_empty(), main })
+        .await)
 }
 
 /// Renders the table of a provider's held earnings, which are not payable yet, with when each amount becomes payable.
@@ -150,7 +155,7 @@ async fn held(session: &Session, id: &str) -> Result<Html, Problem> {
     let rows = page.data.iter().map(|row| {
         html! {
             tr {
-                td { (agent_name(session, row.agent.as_deref(), row.host.as_deref())) }
+                td { (agent_name(row.agent.as_deref(), row.host.as_deref())) }
                 td class="wrap" { (row.payable_when()) }
                 td class="num" { (credits(&row.amount)) }
             }
@@ -177,9 +182,9 @@ async fn statement(session: &Session, id: &str, params: &Params) -> Result<Html,
     let rows = page.data.iter().map(|row| {
         html! {
             tr {
-                td class="nowrap" { (row.day) }
+                td class="nowrap" { (link(&payments::url(id, &row.day), &row.day)) }
                 td class="wrap" {
-                    (agent_name(session, row.agent.as_deref(), row.host.as_deref()))
+                    (agent_name(row.agent.as_deref(), row.host.as_deref()))
                     @if !row.deductions.is_empty() { p class="muted small" { (row.notes()) } }
                 }
                 td class="num hide-sm" { (grouped(row.results)) }
@@ -208,13 +213,13 @@ fn heading_with_download(heading: &str, url: &str) -> Html {
     html! { div class="row between" { h2 { (heading) } a href=(url) download { "Download CSV" } } }
 }
 
-/// Renders the agent in a row of earnings. An agent without a `host` is one whose record the hub has dropped, so its ID
-/// is not linked. A row without an `agent` covers all agents.
-fn agent_name(session: &Session, agent: Option<&str>, host: Option<&str>) -> Html {
-    match (agent, host) {
-        (Some(id), Some(host)) => html! { (host) " " (id_link(session, id)) },
-        (Some(id), None) => html! { span class="id" { (id) } },
-        (None, _) => html! { span class="muted" { "All agents" } },
+/// Renders the agent in a row of earnings. A row without an `agent` covers all agents.
+fn agent_name(agent: Option<&str>, host: Option<&str>) -> Html {
+    html! {
+        @match agent {
+            Some(id) => { @if let Some(host) = host { (host) " " } (id_link(id)) }
+            None => { span class="muted" { "All agents" } }
+        }
     }
 }
 
@@ -247,10 +252,9 @@ fn request_form(session: &Session, provider: &Provider) -> Html {
     let may_request = session.may_change(Permission::ManageAgents);
     html! {
         @if may_request && provider.payable.parse().is_ok_and(|payable: f64| payable > 0.0) {
-            form class="form" method="post" action={ "/providers/" (provider.id) "/payouts" } {
-                label { "Amount" input name="amount" value=(provider.payable) required inputmode="decimal"; }
-                button class="primary" { "Request payout" }
-            }
+            (Action::new(format!("/providers/{}/payouts", provider.id))
+                .input(Input::text("amount", "Amount").required(), &provider.payable)
+                .form(session, "Request payout", "primary"))
             p class="muted small" { "An operator makes the payment outside the hub and confirms it here." }
         }
     }
@@ -259,13 +263,11 @@ fn request_form(session: &Session, provider: &Provider) -> Html {
 /// Renders a payout request, with the operator's actions.
 fn pending_payout(session: &Session, payout: &Payout, provider_name: &str) -> Html {
     let action = |verb: &str, button: &str, description: &str, field: &str, label: &str| {
-        let content = html! {
-            input type="hidden" name="provider" value=(payout.provider);
-            p { (description) }
-            label { (label) input name=(field) required; }
-            button { (button) " payout" }
-        };
-        confirmation(button, "", &format!("/payouts/{}/{verb}", payout.id), content)
+        Action::new(format!("/payouts/{}/{verb}", payout.id))
+            .hidden("provider", &payout.provider)
+            .note(description)
+            .input(Input::text(field, label).required(), "")
+            .menu(session, button, &format!("{button} payout"), "")
     };
     html! {
         div class="row between payout" id=(payout.id) {
@@ -285,7 +287,7 @@ fn pending_payout(session: &Session, payout: &Payout, provider_name: &str) -> Ht
 }
 
 pub async fn request_payout(session: Session, Path(id): Path<String>, form: Form) -> PageResult {
-    let request = PayoutRequest { amount: form.get("amount").into() };
+    let request = PayoutRequest { amount: ungrouped(form.get("amount")) };
     session.post_and_redirect(&format!("/v1/providers/{id}/payouts"), &request, &format!("/providers/{id}")).await
 }
 

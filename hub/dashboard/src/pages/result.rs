@@ -3,6 +3,7 @@
 use super::files::{self, Partial};
 use crate::api::with_query;
 use crate::components::{Properties, link, sentence};
+use crate::links::may_open;
 use crate::security::PageResult;
 use crate::session::Session;
 use crate::{assets, charts};
@@ -60,7 +61,7 @@ impl ResultView {
                 Content::Table(table) => html! { section { h2 { (title) } (charts::table(table)) } },
                 Content::Video(file) => {
                     let url = files::url(job, file.file.digest, &output_name(&report, file, &job.inputs));
-                    html! { figure { video controls preload="metadata" src=(url) {} } }
+                    html! { @if may_open(session, &url) { figure { video controls preload="metadata" src=(url) {} } } }
                 }
                 Content::Heatmaps(heatmaps) => match panels(session, heatmaps).await {
                     Ok(panels) => {
@@ -81,7 +82,7 @@ impl ResultView {
             @for section in sections { (section) }
             @if let Some(follow_up) = &report.follow_up {
                 @let form = format!("/jobs/new?from={}&follow_up=yes", job.id);
-                section { p class="muted" { (follow_up.reason) " " (link(&form, follow_up.action)) } }
+                section { p class="muted" { (follow_up.reason) @if may_open(session, &form) { " " (link(&form, follow_up.action)) } } }
             }
         };
         Ok(ResultView { header: headline(&report), sections, sidebar: sidebar(job, &report) })

@@ -1,8 +1,9 @@
 //! The shard page: every attempt, with the output of failed ones.
 
 use super::explanation;
-use crate::components::{MISSING, id_link, link, name_of, page_header, sentence, status, table};
+use crate::components::{MISSING, link, name_of, page_header, sentence, status, table};
 use crate::layout::{self, Page};
+use crate::links::id_link;
 use crate::security::PageResult;
 use crate::session::Session;
 use axum::extract::Path;
@@ -58,7 +59,7 @@ pub async fn show(session: Session, Path((id, number)): Path<(String, String)>) 
     };
     let command = format!("forge logs {}", shard.id);
     let is_live = !job.state.is_final();
-    Ok(layout::page(&session, Page { title: &title, tab: "/jobs", command: &command, is_live, main }))
+    Ok(layout::page(&session, Page { title: &title, tab: "/jobs", command: &command, is_live, main }).await)
 }
 
 /// Renders the table of a shard's or task's attempts.
@@ -79,7 +80,7 @@ fn row(session: &Session, shard: &Shard, attempt: &Attempt) -> Html {
         tr {
             th scope="row" { (attempt.n) @if attempt.is_spot_check() { small { "spot check" } } }
             td {
-                (id_link(session, &attempt.agent))
+                (id_link(&attempt.agent))
                 small { (link(&format!("/jobs/{job}/shards/{task}/attempts/{}", attempt.n), "Why this agent?")) }
             }
             td {

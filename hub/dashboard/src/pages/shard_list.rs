@@ -3,9 +3,10 @@
 use super::shard::format_ms;
 use crate::api::with_query;
 use crate::components::{
-    MISSING, empty_state, id_link, label, link, name_of, page_header, pagination, percent_bar, status, table,
+    MISSING, empty_state, label, link, name_of, page_header, pagination, percent_bar, status, table,
 };
 use crate::layout::{self, Page};
+use crate::links::id_link;
 use crate::security::PageResult;
 use crate::session::Session;
 use axum::extract::{Path, Query};
@@ -61,24 +62,24 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(params): Query
         @if shards.data.is_empty() {
             (empty_state("No matching shards", html! {}))
         } @else {
-            (table(&COLUMNS, shards.data.iter().map(|shard| row(&session, &path, shard))))
+            (table(&COLUMNS, shards.data.iter().map(|shard| row(&path, shard))))
         }
         (pagination(shards.data.len(), total, "shard", shards.next_page_token.as_deref().map(next_url)))
     };
     let title = format!("Shards of {}", name_of(&job));
     let command = format!("forge job shards {id}");
     let is_live = !job.state.is_final() && params.page.is_empty();
-    Ok(layout::page(&session, Page { title: &title, tab: "/jobs", command: &command, is_live, main }))
+    Ok(layout::page(&session, Page { title: &title, tab: "/jobs", command: &command, is_live, main }).await)
 }
 
-fn row(session: &Session, list_path: &str, shard: &Shard) -> Html {
+fn row(list_path: &str, shard: &Shard) -> Html {
     let number = shard.id.rsplit('.').next().unwrap_or_default();
     html! {
         tr #{ "s" (number) } {
             th scope="row" { (link(&format!("{list_path}/{number}"), number)) }
             td { (status(shard.state.name())) }
             td { @if let Some(percent) = shard.percent { (percent_bar(percent.into())) (percent) "%" } @else { (MISSING) } }
-            td { @if let Some(agent) = &shard.agent { (id_link(session, agent)) } @else { (MISSING) } }
+            td { @if let Some(agent) = &shard.agent { (id_link(agent)) } @else { (MISSING) } }
             td class="num hide-sm" { (shard.attempts.len()) }
             td class="num hide-sm" { (shard.failed_attempts) }
             td class="num" { (format_ms(shard.attempts.last().and_then(|attempt| attempt.run_ms))) }

@@ -2,7 +2,8 @@
 
 use super::shard::{format_ms, outcome_of};
 use crate::charts::{Segment, lane};
-use crate::components::{Properties, id_link, label, unit_of};
+use crate::components::{Properties, label, unit_of};
+use crate::links::id_link;
 use crate::session::Session;
 use forge_api::attempt::{Attempt, AttemptOutcome};
 use forge_api::job::Job;
@@ -136,7 +137,7 @@ pub fn section(session: &Session, job: &Job, shards: &[Shard]) -> Option<Html> {
                         @for (agent, attempts) in agents.iter().take(AGENTS_MAX) {
                             @let segments: Vec<_> = attempts.iter().map(|attempt| segment(attempt, &period)).collect();
                             tr {
-                                th scope="row" { @if let Some(host) = hosts.get(agent) { (host) " " } (id_link(session, agent)) }
+                                th scope="row" { @if let Some(host) = hosts.get(agent) { (host) " " } (id_link(agent)) }
                                 td class="wide" { (lane(&segments)) }
                                 td class="num" { (grouped(attempts.len() as u64)) }
                                 td class="num hide-sm" { (format_ms(median_ms(attempts))) }

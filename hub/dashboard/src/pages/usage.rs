@@ -31,7 +31,7 @@ pub async fn show(session: Session) -> PageResult {
         (other_projects(&usage))
         (machines(&usage, usize::MAX))
     };
-    Ok(layout::page(&session, Page { title: "Usage", tab: "/", command: "forge usage", is_live: true, main }))
+    Ok(layout::page(&session, Page { title: "Usage", tab: "/", command: "forge usage", is_live: true, main }).await)
 }
 
 /// The resources that one user, or one category such as "Other work", occupies. It is drawn as a segment of the
@@ -89,7 +89,7 @@ pub fn capacity(usage: &ProjectUsage) -> Html {
         @if usage.agent_count > 0 {
             div #capacity class="gauges" { @for measure in usage.measures() { (gauge(usage, measure, &shares)) } }
         } @else {
-            p #capacity class="muted intro" { "No connected agent runs this project’s commands." }
+            p #capacity class="muted intro" { (usage.without_agents()) }
         }
     }
 }

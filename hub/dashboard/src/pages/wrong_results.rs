@@ -1,6 +1,7 @@
 //! The notice at the top of a job's page when verification has caught a wrong result.
 
-use crate::components::{id_link, link, unit_of};
+use crate::components::{link, unit_of};
+use crate::links::id_link;
 use crate::session::Session;
 use forge_api::Problem;
 use forge_api::agent::{Agent, TrustLevel};
@@ -59,7 +60,7 @@ async fn culprit(session: &Session, job: &Job, id: &str, shards: &[&Shard]) -> R
     let example_url = format!("/jobs/{}", example.replace('.', "/shards/"));
     Ok(html! {
         p {
-            "Agent " (id_link(session, id))
+            "Agent " (id_link(id))
             @if let Some(agent) = &agent { " (" (agent.host) ", of " (agent.provider_name) ")" }
             @if shards.len() == 1 {
                 " returned a wrong result for " (unit_of(job)) " "

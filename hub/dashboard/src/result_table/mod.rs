@@ -6,13 +6,13 @@ pub mod plot;
 
 use crate::api::with_query;
 use crate::components::{MISSING, label, link, status};
+use crate::links::{link_to, with_links};
 use forge_api::readable::{self, grouped};
 use forge_api::table::{self, Column, Role};
 use forge_api::text;
 use forge_tasks::command::number;
 use maud::{Html, html};
 use serde::Deserialize;
-use serde_json::Value;
 
 /// Rows per page.
 pub const PAGE_SIZE: usize = 25;
@@ -83,7 +83,11 @@ impl<R> Columns<R> {
     }
 
     pub fn cells(&self, row: &R) -> Vec<Cell> {
-        self.table.cells(row).map(|cell| cell.map(Cell::of).unwrap_or_default()).collect()
+        let cell_of = |(column, cell): (&Column, Option<table::Cell>)| {
+            let id = cell.clone().filter(|_| column.key == "agent").map(table::Cell::exact);
+            Cell { id, ..cell.map(Cell::of).unwrap_or_default() }
+        };
+        self.all.iter().zip(self.table.cells(row)).map(cell_of).collect()
     }
 }
 
@@ -93,29 +97,27 @@ pub struct Cell {
     pub text: String,
     /// The value as a finite number, if it is numeric.
     pub number: Option<f64>,
+    /// The ID of what the cell names, which it links to.
+    pub id: Option<String>,
 }
 
 impl Cell {
     /// Returns the cell for text that a user or a program wrote. It is shown as it is, even if it is a number.
     pub fn text(written: &str) -> Cell {
         let ellipsis = if written.len() > CELL_BYTES_MAX { "…" } else { "" };
-        Cell { text: text::clean(written, CELL_BYTES_MAX) + ellipsis, number: number(written) }
+        Cell { text: text::clean(written, CELL_BYTES_MAX) + ellipsis, number: number(written), id: None }
     }
 
     /// Formats a value and extracts the number to plot: durations in seconds, and sizes in MiB.
     fn of(cell: table::Cell) -> Cell {
         let number = match &cell {
-            table::Cell::Json(value @ Value::Number(_)) => {
-                return Cell { text: readable::value(value), number: value.as_f64() };
-            }
-            table::Cell::Result(number) => return Cell { text: readable::rounded(*number), number: Some(*number) },
-            table::Cell::Estimate(number, _) => Some(*number),
+            table::Cell::Result(number) | table::Cell::Estimate(number, _) => Some(*number),
             table::Cell::DurationMs(ms) => Some(*ms as f64 / 1000.0),
             table::Cell::Bytes(bytes) => Some(*bytes as f64 / f64::from(1 << 20)),
             table::Cell::Credits(amount) => amount.parse().ok(),
             _ => return Cell::text(&cell.readable()),
         };
-        Cell { text: cell.readable(), number }
+        Cell { text: cell.readable(), number, ..Cell::default() }
     }
 }
 
@@ -189,7 +191,7 @@ impl Table<'_> {
                         th scope="row" { (link(&row.url, &row.id)) }
                         td {
                             (status(row.state))
-                            @if let Some(note) = &row.note { small class="note" title=(note) { (note) } }
+                            @if let Some(note) = &row.note { small class="note" title=(note) { (with_links(note, None, |_| false)) } }
                         }
                         @for &index in &shown { (cell(&row.cells[index], class(index))) }
                     }
@@ -242,12 +244,14 @@ impl Table<'_> {
 }
 
 /// Renders a cell. A text cell repeats its content as a tooltip.
-fn cell(Cell { text, .. }: &Cell, class: &str) -> Html {
+fn cell(Cell { text, id, .. }: &Cell, class: &str) -> Html {
     html! {
         @if text.is_empty() {
             td class={ (class) " muted" } { (MISSING) }
         } @else {
-            td class=(class) title=[(class == "text").then_some(text)] { (text) }
+            td class=(class) title=[(class == "text").then_some(text)] {
+                @if let Some(id) = id { (link_to(id, text)) } @else { (text) }
+            }
         }
     }
 }

@@ -3,7 +3,7 @@
 
 use super::{Cell, Column, Role, Row, View, scrollable};
 use crate::components::MISSING;
-use forge_api::readable::{counted, rounded};
+use forge_api::readable::{counted, exact};
 use forge_charts::scatter::{Scatter, marker, mean};
 use maud::{Html, html};
 use std::collections::BTreeSet;
@@ -195,7 +195,7 @@ impl<'s> Sample<'s> {
 
     /// Renders a row for each x value of each series, with statistics of the y values there.
     fn data_table(&self, axes: Axes, Figure { chart, names, .. }: &Figure<'_>) -> Html {
-        let x_text = |x: f64| chart.categories.get(x as usize).cloned().unwrap_or_else(|| rounded(x));
+        let x_text = |x: f64| chart.categories.get(x as usize).cloned().unwrap_or_else(|| exact(x));
         let content = html! {
             thead {
                 tr {
@@ -213,8 +213,8 @@ impl<'s> Sample<'s> {
                             @if axes.series.is_some() { td { (or_missing(name)) } }
                             td class="num" { (same_x.len()) }
                             // `min` and `max` ignore NaN, so it is a neutral starting value.
-                            @for value in [mean(same_x), values().fold(f64::NAN, f64::min), values().fold(f64::NAN, f64::max)] {
-                                td class="num" { (rounded(value)) }
+                            @for value in [without_noise(mean(same_x)), values().fold(f64::NAN, f64::min), values().fold(f64::NAN, f64::max)] {
+                                td class="num" { (exact(value)) }
                             }
                         }
                     }
@@ -223,6 +223,11 @@ impl<'s> Sample<'s> {
         };
         scrollable("Plotted values", content)
     }
+}
+
+/// Drops the last digits of a computed number, which come from rounding errors.
+fn without_noise(number: f64) -> f64 {
+    format!("{number:.13e}").parse().unwrap_or(number)
 }
 
 fn menu(name: &str, label: &str, options: &[(&str, &str)], selected: &str) -> Html {

@@ -3,6 +3,7 @@
 use super::retry::Retry;
 use super::{logs, task};
 use crate::components::{link, sentence};
+use crate::links::link_to;
 use crate::result_table::View;
 use crate::session::Session;
 use forge_api::job::Job;
@@ -25,7 +26,7 @@ pub async fn section(session: &Session, job: &Job, summary: &TaskSummary, retry:
     let mut causes_most_common_first: Vec<_> = Cause::ALL.into_iter().map(|cause| (cause, groups_of(cause))).collect();
     causes_most_common_first.retain(|(_, groups)| !groups.is_empty());
     causes_most_common_first.sort_by_key(|(_, groups)| Reverse(task_count(groups)));
-    let may_retry = job.state.is_final() && session.may_change_job(job);
+    let may_retry = session.may_retry(job);
     let mut items = Vec::new();
     for (cause, groups) in &causes_most_common_first {
         let is_program_error = matches!(cause, Cause::Exit | Cause::Signal | Cause::Exception);
@@ -48,7 +49,7 @@ pub async fn section(session: &Session, job: &Job, summary: &TaskSummary, retry:
                         pre tabindex="0" title={ "The end of stderr of task " (task) } { (text) }
                     }
                 }
-                @if may_retry && let Some(button) = retry.button(*cause) {
+                @if may_retry && let Some(button) = retry.button(session, *cause) {
                     (button)
                 } @else {
                     p { @for step in &groups[0].suggestions { (sentence(&step.change)) " " } }
@@ -112,7 +113,7 @@ async fn agent_errors(session: &Session, job: &str, failures: &[AgentFailure]) -
             None
         };
         items.push(html! {
-            strong class="status warn" { (machine) } " "
+            strong class="status warn" { (link_to(&machine.agent, machine.to_string())) } " "
             (link(&format!("/jobs/{job}/tasks/{task}"), format!("Task {task}")))
             p { (sentence(detail)) }
             @if let Some(text) = excerpt { pre tabindex="0" title="The end of stderr" { (text) } }

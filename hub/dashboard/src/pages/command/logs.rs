@@ -92,6 +92,9 @@ pub async fn end_of_stderr(session: &Session, job: &str, task: u32, attempt: Opt
 
 /// Renders the end of one of a task's streams.
 pub async fn section(session: &Session, job: &str, task: &Task, stream: LogStream) -> Html {
+    if !session.may(forge_event::Permission::ReadOutputs) {
+        return html! {};
+    }
     let tail = tail(&session.api, &api_path(job, task.task), stream, None, TAIL_BYTES_MAX).await;
     let name = stream.name();
     let is_running = task.state == TaskState::Running;

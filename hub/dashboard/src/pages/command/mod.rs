@@ -7,12 +7,13 @@ pub mod task;
 pub mod tasks;
 
 use crate::charts::{Segment, lane};
-use crate::components::{Properties, link, sentence};
+use crate::components::{Properties, command_line, link, sentence};
+use crate::links::id_link;
 use crate::result_table::View;
 use crate::session::Session;
 use forge_api::dependency::JobDependency;
 use forge_api::job::{Job, TaskProgress};
-use forge_api::readable::{self, about, grouped, shell_word};
+use forge_api::readable::{self, about, grouped};
 use forge_api::task::{Task, TaskSummary};
 use forge_api::{Code, Problem, text};
 use forge_event::FailureCode;
@@ -101,7 +102,7 @@ impl<'j> Command<'j> {
         html! {
             @if let Some(resumed) = &self.job.resumed {
                 @if resumed.tasks > 0 {
-                    p class="muted small" { "Tasks resumed from the checkpoints of " (resumed.job) ": " (grouped(resumed.tasks.into())) }
+                    p class="muted small" { "Tasks resumed from the checkpoints of " (id_link(&resumed.job)) ": " (grouped(resumed.tasks.into())) }
                 }
                 @if let Some(warning) = &resumed.warning { p { (sentence(warning)) } }
             }
@@ -134,9 +135,9 @@ impl<'j> Command<'j> {
     }
 
     /// Renders the header's button that runs the unsuccessful tasks again, if there are any.
-    pub fn retry_menu(&self) -> Option<Html> {
+    pub fn retry_menu(&self, session: &Session) -> Option<Html> {
         let has_unsuccessful = self.counts.failed + self.counts.cancelled > 0;
-        has_unsuccessful.then(|| self.retry().menu(self.counts))
+        has_unsuccessful.then(|| self.retry().menu(session, self.counts))
     }
 
     fn retry(&self) -> retry::Retry<'j> {
@@ -234,23 +235,6 @@ fn display_text(written: &str) -> String {
     text::clean(written, TEXT_BYTES_MAX) + if written.len() > TEXT_BYTES_MAX { "…" } else { "" }
 }
 
-/// Joins the arguments into a shell command line. A placeholder such as `{n}` is not a reason to quote a word.
-fn command_line(argv: &[String]) -> String {
-    let quote = |word: &String| {
-        // A shell expands braces only around a comma or `..`. Without those, they count as ordinary characters.
-        let without_braces = word.replace(['{', '}'], "_");
-        let is_plain = shell_word(&without_braces) == without_braces && !word.contains(',') && !word.contains("..");
-        if is_plain {
-            word.clone()
-        } else if word.contains('\'') && !word.contains(['"', '$', '`', '\\', '!']) {
-            format!("\"{word}\"")
-        } else {
-            shell_word(word).into_owned()
-        }
-    };
-    argv.iter().map(quote).collect::<Vec<_>>().join(" ")
-}
-
 /// Renders a Python job's function, and the code that fetches its values.
 fn function(job: &Job, spec: &python::Spec) -> Html {
     html! {
@@ -275,16 +259,5 @@ fn axis(axis: &Axis) -> Html {
             }
             Axis::Table { .. } => { "the rows of a table" }
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn arguments_are_quoted_but_placeholders_are_not() {
-        let argv = ["sh", "-c", "echo $1", "--rate={rate}", "{a,b}", "a,b", "", "f('x')"].map(String::from);
-        assert_eq!(command_line(&argv), "sh -c 'echo $1' --rate={rate} '{a,b}' a,b '' \"f('x')\"");
     }
 }

@@ -3,8 +3,9 @@
 use super::logs;
 use crate::api::with_query;
 use crate::charts::bar;
-use crate::components::{Properties, id_link, label, link, name_of, page_header, sentence, status};
+use crate::components::{Properties, label, link, name_of, page_header, sentence, status};
 use crate::layout::{self, Page};
+use crate::links::{id_link, may_open};
 use crate::pages::job::HISTORY_TIMEOUT;
 use crate::pages::{explanation, failure, files, shard};
 use crate::security::PageResult;
@@ -75,7 +76,7 @@ pub async fn show(session: Session, Path((id, number)): Path<(String, String)>) 
     let is_live = matches!(task.state, TaskState::Queued | TaskState::Running);
     let title = format!("Task {number} of {}", name_of(&job));
     let command = format!("forge logs {id} --task {number}{}", if is_live { " --follow" } else { "" });
-    Ok(layout::page(&session, Page { title: &title, tab: "/jobs", command: &command, is_live, main }))
+    Ok(layout::page(&session, Page { title: &title, tab: "/jobs", command: &command, is_live, main }).await)
 }
 
 /// Renders everything about a task but its heading.
@@ -86,12 +87,13 @@ pub async fn details(session: &Session, job: &Job, task: &Task) -> Html {
     let history = session.api.get::<Shard>(format!("/v1/shards/{}.{}", job.id, task.task));
     let history =
         if task.has_history() { timeout(HISTORY_TIMEOUT, history).await.ok().and_then(Result::ok) } else { None };
-    let stats = measurements(session, job, task);
+    let stats = measurements(job, task);
     let url = |path: &str| with_query(&format!("/jobs/{}/tasks/{}/file", job.id, task.task), [("path", path)]);
     let outputs = || task.outputs.iter().map(|output| &output.entry);
     let is_image =
         |output: &&FileEntry| image_type(&output.path).is_some() && (1..=IMAGE_BYTES_MAX).contains(&output.bytes);
-    let images: Vec<&FileEntry> = outputs().filter(is_image).take(IMAGES_MAX).collect();
+    let images_max = if may_open(session, &url("")) { IMAGES_MAX } else { 0 };
+    let images: Vec<&FileEntry> = outputs().filter(is_image).take(images_max).collect();
     let has_sidebar =
         !(task.params.is_empty() && task.fields.is_empty() && task.outputs.is_empty()) || task.checkpoint.is_some();
     let checkpoint = checkpoint(session, job, task).await;
@@ -130,7 +132,7 @@ pub async fn details(session: &Session, job: &Job, task: &Task) -> Html {
 }
 
 /// Returns how a task exited, what it used and where it ran.
-fn measurements(session: &Session, job: &Job, task: &Task) -> Properties {
+fn measurements(job: &Job, task: &Task) -> Properties {
     let memory = |peak: u64| {
         let limit = task.memory_limit_bytes.map(binary_bytes);
         html! { (binary_bytes(peak)) @if let Some(limit) = limit { span class="muted" { " of " (limit) } } }
@@ -154,9 +156,7 @@ fn measurements(session: &Session, job: &Job, task: &Task) -> Properties {
         .add_if_some("Peak memory", task.peak_memory_bytes.map(memory))
         .add_if_some(
             "Agent",
-            task.agent
-                .as_ref()
-                .map(|agent| html! { @if let Some(host) = &task.host { (host) " " } (id_link(session, agent)) }),
+            task.agent.as_ref().map(|agent| html! { @if let Some(host) = &task.host { (host) " " } (id_link(agent)) }),
         )
         .add_if_some("Attempt", task.attempt.map(attempt))
 }

@@ -1,6 +1,7 @@
 //! The top of the overview: what has gone wrong, and what is waiting for the viewer to act.
 
-use crate::components::{inline_code, link};
+use crate::components::{link, sentence};
+use crate::links::may_open;
 use crate::session::Session;
 use forge_api::agent::Agent;
 use forge_api::cluster::{Cluster, MemberState};
@@ -84,7 +85,10 @@ pub async fn actions_needed(session: &Session, project: &Project) -> Result<Html
             alerts.push(alert("pending", "Earnings under review", detail, format!("/agents/{}", agent.id)));
         }
     }
-    if !project.unlimited && project.available.parse().is_ok_and(|available: f64| available < CREDITS_MIN) {
+    if session.may(Permission::SubmitJobs)
+        && !project.unlimited
+        && project.available.parse().is_ok_and(|available: f64| available < CREDITS_MIN)
+    {
         let detail = format!("New jobs may wait or fail. Ask an operator to add credits to {}.", project.id);
         alerts.push(alert("warn", "Low balance", detail, "/ledger"));
     }
@@ -99,9 +103,9 @@ fn list(session: &Session, alerts: &[Alert]) -> Html {
                     strong class={ "status " (alert.severity) } { (alert.title) }
                     p {
                         @if let Some(at) = &alert.at { (session.clock.minutes(at)) " · " }
-                        (inline_code(&alert.detail))
+                        (sentence(&alert.detail))
                     }
-                    @if let Some(url) = &alert.url { (link(url, "Details")) }
+                    @if let Some(url) = alert.url.as_ref().filter(|url| may_open(session, url)) { (link(url, "Details")) }
                 }
             }
         }

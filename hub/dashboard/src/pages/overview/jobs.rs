@@ -99,7 +99,7 @@ fn job_table(session: &Session, jobs: &[JobRow<'_>], [summary, duration, time]: 
             tr #(job.id) {
                 th scope="row" {
                     a href=(job.url) { (job.name) }
-                    @if job.name != job.id { " " span class="id muted hide-sm" { (job.id) } }
+                    @if job.name != job.id { " " a class="id muted hide-sm" href=(job.url) { (job.id) } }
                 }
                 td { (status(job.state.name())) }
                 td class="wrap" { (job.summary) }

@@ -11,12 +11,12 @@ mod network;
 
 use super::jobs::new_job_button;
 use super::usage;
-use crate::components::{link, page_header};
+use crate::components::{empty_state, link, page_header};
 use crate::layout::{self, Page};
 use crate::security::PageResult;
 use crate::session::Session;
 use alerts::Incidents;
-use axum::response::{IntoResponse, Redirect};
+use axum::response::{IntoResponse, Redirect, Response};
 use forge_api::Problem;
 use forge_api::activity::Activity;
 use forge_api::cluster::Cluster;
@@ -32,16 +32,31 @@ use maud::{Html, html};
 const USAGE_ROWS_MAX: usize = 5;
 
 pub async fn show(session: Session) -> PageResult {
-    let Some(project) = &session.project else {
-        // A provider key has no project, so show its agents instead: `/?QUERY` becomes `/agents?QUERY`.
-        return Ok(Redirect::to(&session.path.replacen('/', "/agents", 1)).into_response());
+    let has_overview = session.may(Permission::ReadJobs) || session.may(Permission::ObserveCluster);
+    let Some(project) = session.project.as_ref().filter(|_| has_overview) else {
+        return Ok(without_overview(&session).await);
     };
     let (main, command) = if session.may(Permission::ObserveCluster) {
         (for_operator(&session, project).await?, "forge cluster status")
     } else {
         (for_member(&session, project).await?, "forge usage")
     };
-    Ok(layout::page(&session, Page { title: "Overview", tab: "/", command, is_live: true, main }))
+    Ok(layout::page(&session, Page { title: "Overview", tab: "/", command, is_live: true, main }).await)
+}
+
+/// Leads a key that sees neither jobs nor the cluster, such as a provider's, to its first tab.
+async fn without_overview(session: &Session) -> Response {
+    if let Some((tab, _)) = layout::tabs(session).next() {
+        // The query is kept: `/?at=7` becomes `/agents?at=7`.
+        return Redirect::to(&session.path.replacen('/', tab, 1)).into_response();
+    }
+    let main = html! {
+        (page_header("Overview", None, html! {}))
+        (empty_state("Nothing to show", html! {
+            p { "This API key may not read anything. To see jobs, log in with a key that has the scope " code { "jobs:read" } "." }
+        }))
+    };
+    layout::page(session, Page { title: "Overview", tab: "/", command: "forge key create", is_live: false, main }).await
 }
 
 /// Renders the whole network, and below it the jobs of the selected project.
@@ -53,8 +68,11 @@ async fn for_operator(session: &Session, project: &Project) -> Result<Html, Prob
     let activity: Option<Activity> = session.api.get_if_allowed("/v1/activity?all=true").await?;
     let incidents = Incidents::of(session, cluster.as_ref(), &summary);
     let actions_needed = alerts::actions_needed(session, project).await?;
-    let usage = usage::load(session).await?;
-    let jobs = RecentJobs::load(session).await?;
+    let project_jobs = if session.may(Permission::ReadJobs) {
+        project_jobs(session, project).await?
+    } else {
+        html! {}
+    };
 
     let details = html! {
         @if incidents.count() > 0 {
@@ -70,6 +88,15 @@ async fn for_operator(session: &Session, project: &Project) -> Result<Html, Prob
         (incidents.section(session))
         (actions_needed)
         (network::sections(session, &summary, cluster.as_ref(), activity.as_ref()))
+        (project_jobs)
+    })
+}
+
+/// Renders the selected project's waiting, active and finished jobs, under its name.
+async fn project_jobs(session: &Session, project: &Project) -> Result<Html, Problem> {
+    let usage = usage::load(session).await?;
+    let jobs = RecentJobs::load(session).await?;
+    Ok(html! {
         div #project class="page-header divider" {
             div {
                 h2 { "Project " (project.name) }
