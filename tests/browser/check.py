@@ -8,8 +8,11 @@ import time
 
 from playwright.sync_api import expect, sync_playwright
 
+import forms
 import integrators
+import live
 import pages
+import roles
 import team
 import workflows
 from fixtures import populate
@@ -61,11 +64,24 @@ def main(chromium, *selected):
             run("upload", lambda page, _: workflows.upload(page, hub))
             run("failed-job", lambda page, _: workflows.failed_job(page, hub))
             run("add-agent", lambda page, monitor: workflows.add_agent(page, hub, monitor, screenshots))
+            run("payout-form", lambda page, _: forms.payout(page, hub))
             run("payout", lambda page, _: workflows.payout(page, hub))
             run("reference", lambda page, _: integrators.reference(page, hub, screenshots))
             run("cross-origin", lambda page, _: integrators.cross_origin(browser, hub))
             run("team", lambda page, monitor: team.first_page(page, monitor, screenshots))
+            run("menu-closes", lambda page, _: live.menu_closes(page, hub))
+            run("lists", lambda page, _: live.lists(page, hub))
+            run("time-travel", lambda page, monitor: live.time_travel(page, hub, monitor))
+            run("proxy", lambda page, monitor: live.reverse_proxy(page, hub, monitor))
+            run("lost-nodes", live.lost_nodes, ignore_https_errors=True)
+            run("midnight", live.midnight_and_expiry, ignore_https_errors=True)
+            run("retry", lambda page, monitor: forms.retry(page, hub, monitor, screenshots))
+            run("command-form", lambda page, monitor: forms.command(page, hub, monitor, screenshots))
+            run("model-form", lambda page, _: forms.monte_carlo(page, hub))
+            run("trails", lambda page, _: roles.trails(page, hub))
             run("failover", lambda page, _: workflows.failover(page, hub))
+            # This presses every kind of button, so it comes last.
+            run("roles", lambda page, monitor: roles.crawl(page, hub, monitor))
             browser.close()
     if failures:
         sys.exit(f"FAIL {len(failures)} failures in {time.monotonic() - started:.0f} s")

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Tests the dashboard in headless Chromium against a hub with sample data. Requires Python (see tests/python) and the
-# Debian packages `chromium` and `ffmpeg`.
+# programs that tests/install-tools installs: Chromium, ffmpeg, nginx and libfaketime.
 #
 # Usage: check.sh [TEST…], for example `check.sh auth keyboard`. Without arguments, all tests run.
 #   FORGE        the binary to test (default: target/debug/forge)

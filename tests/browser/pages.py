@@ -12,7 +12,7 @@ AXE_VIEWS = 2
 HEIGHT = 900
 # Maximum number of links to follow per page type, such as the events of the log.
 LINKS_PER_TYPE_MAX = 8
-FILE = re.compile(r"/(\w+\.csv|receipt|files/|ui/|jobs/\w+/(result|images|tasks/\d+/(file|logs)))")
+FILE = re.compile(r"/(docs$|\w+\.csv|receipt|files/|ui/|jobs/\w+/(result|images|tasks/\d+/(file|logs)))")
 LINKS = "[...document.querySelectorAll('[href], [src]')].map(one => one.getAttribute('href') ?? one.getAttribute('src'))"
 # Expands or collapses every <details> element, so that its content is checked too.
 OPEN_ALL = "isOpen => document.querySelectorAll('details').forEach(one => one.open = isOpen)"
@@ -83,7 +83,7 @@ def crawl(page, hub, monitor, key, project, role, screenshots):
     """Follows all links from `/`, and inspects every job and one page of each type."""
     log_in(page, hub.url, key, project)
     jobs = [f"/jobs/{job['id']}" for job in hub.call("GET", "/v1/jobs?limit=100")["data"]]
-    links, followed, kinds = ["/", *jobs], set(), Counter()
+    links, followed, kinds = ["/", "/jobs/new?kind=monte_carlo&variant=heston", *jobs], set(), Counter()
     while links:
         link = links.pop(0)
         kind = page_type(link)
