@@ -452,7 +452,7 @@ impl Cluster {
         let dir = BlobDir::open(folder).expect("the temporary directory is writable").simulated(wait);
         NodeResources {
             blobs: Some(dir),
-            rest: Some(RestAccess { ca_pem: Arc::new(|| None) }),
+            rest: Some(RestAccess { ca_pem: Arc::new(|| None), cluster_key: None }),
             sequencer_adapters: Some(self.0.adapters),
             installed: Some(Arc::new(binary::InstalledBinary { cluster: self.clone(), node })),
             ..NodeResources::default()

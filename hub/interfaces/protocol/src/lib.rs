@@ -15,7 +15,6 @@ pub mod hub;
 pub mod limits;
 pub mod log;
 pub mod message;
-pub mod previous;
 mod run_queue;
 pub mod token;
 

@@ -3,7 +3,6 @@
 //! postcard encodes each variant by its index, so the order of variants is part of the wire format.
 
 use crate::log::{LogPart, LogRequest};
-use crate::previous::PreviousHello;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
@@ -17,8 +16,9 @@ use serde::{Deserialize, Serialize};
 /// A message from the agent to the hub.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub enum AgentToHub {
-    /// The `Hello` of release 0.3. See [`AgentToHub::into_current`].
-    PreviousHello(PreviousHello),
+    /// A placeholder that is never sent. Variants are encoded by their index, so removing it would renumber the
+    /// following messages.
+    Unused0,
     /// Control stream: the agent signs its result chain.
     SignResults(Signature),
     /// Control stream: the agent's current load, and its unacknowledged shards with their progress in permille.
@@ -44,8 +44,8 @@ pub enum AgentToHub {
         /// with this promise. An agent that is not sure sends `false`.
         never_started: bool,
     },
-    /// The `Failed` of release 0.3. See [`AgentToHub::into_current`].
-    PreviousFailed { code: String, detail: String },
+    /// A placeholder, like [`AgentToHub::Unused0`].
+    Unused8,
     /// Control stream: a partial result of a running attempt. Optional and not acknowledged.
     Checkpoint(Checkpoint),
     /// Enrolment: replaces the agent's key with the connection's key.

@@ -2,7 +2,6 @@
 
 use super::Dispatcher;
 use super::listener::{close, close_incompatible};
-use crate::handle::Hub;
 use forge_event::{AgentId, AgentKeyReplaced, signing};
 use forge_projections::{Command, CommandError, Rejection};
 use forge_protocol::greeting::Mismatch;
@@ -37,7 +36,6 @@ impl MismatchLog {
 
 /// Handles one enrolment connection. `key` is the client's public key from the TLS handshake.
 pub(super) async fn serve(dispatcher: &Dispatcher, connection: &Connection, key: [u8; 32]) {
-    let hub = &dispatcher.hub;
     let code = match tokio::time::timeout(EXCHANGE_TIMEOUT, read_request(connection)).await {
         Ok(Some((request, mut send))) => {
             let response = match request {
@@ -45,8 +43,8 @@ pub(super) async fn serve(dispatcher: &Dispatcher, connection: &Connection, key:
                     dispatcher.mismatches.warn(connection, &mismatch);
                     return close_incompatible(connection, &mismatch);
                 }
-                Request::Enrol(secret) => enrol(hub, &secret, key).await,
-                Request::ReplaceKey(agent, signature) => replace_key(hub, agent, key, signature).await,
+                Request::Enrol(secret) => enrol(dispatcher, &secret, key).await,
+                Request::ReplaceKey(agent, signature) => replace_key(dispatcher, agent, key, signature).await,
             };
             let sending = async {
                 send.write_all(&frame::encode(&response)).await.ok()?;
@@ -90,7 +88,13 @@ async fn read_request(connection: &Connection) -> Option<(Request, quinn::SendSt
 }
 
 /// Replaces an agent's key with `public_key`, provided that its current key has signed the request.
-async fn replace_key(hub: &Hub, agent: AgentId, public_key: [u8; 32], signature: [[u8; 32]; 2]) -> HubToAgent {
+async fn replace_key(
+    dispatcher: &Dispatcher,
+    agent: AgentId,
+    public_key: [u8; 32],
+    signature: [[u8; 32]; 2],
+) -> HubToAgent {
+    let hub = &dispatcher.hub;
     let message = signing::key_message(agent, &public_key);
     let verified_old_key = || {
         let key = hub.read(|world| world.agents.get(agent).map(|record| record.public_key))?;
@@ -103,13 +107,13 @@ async fn replace_key(hub: &Hub, agent: AgentId, public_key: [u8; 32], signature:
     }
     // If the new key is already in place, the agent has missed the response and is retrying. Repeat the response.
     if has_new_key() {
-        let response = enrolled_before(hub, &public_key).await;
+        let response = enrolled_before(dispatcher, &public_key).await;
         return response.map_or(HubToAgent::EnrolRejected(EnrolRejection::Unavailable), HubToAgent::Enrolled);
     }
     let Some(replaces) = verified_old_key() else { return HubToAgent::EnrolRejected(EnrolRejection::NotSigned) };
     let rejection =
         match hub.command(Command::Fact(AgentKeyReplaced { agent, replaces, public_key, signature }.into())).await {
-            Ok(committed) => match enrolled(hub, agent, committed.index).await {
+            Ok(committed) => match enrolled(dispatcher, agent, committed.index).await {
                 Some(enrolled) => return HubToAgent::Enrolled(enrolled),
                 None => EnrolRejection::Unavailable,
             },
@@ -122,7 +126,8 @@ async fn replace_key(hub: &Hub, agent: AgentId, public_key: [u8; 32], signature:
 }
 
 /// Exchanges a token's secret for a new agent with this key.
-async fn enrol(hub: &Hub, secret: &Secret, public_key: [u8; 32]) -> HubToAgent {
+async fn enrol(dispatcher: &Dispatcher, secret: &Secret, public_key: [u8; 32]) -> HubToAgent {
+    let hub = &dispatcher.hub;
     let token = agent_token_digest(secret);
     let is_known = || {
         hub.read(|world| {
@@ -139,13 +144,13 @@ async fn enrol(hub: &Hub, secret: &Secret, public_key: [u8; 32]) -> HubToAgent {
         }
     }
     let enrolled = match hub.command(Command::Enrol { token, public_key }).await {
-        Ok(committed) => enrolled(hub, AgentId::from_event(committed.index), committed.index).await,
+        Ok(committed) => enrolled(dispatcher, AgentId::from_event(committed.index), committed.index).await,
         Err(CommandError::Rejected(rejection)) => {
             let Ok(index) = hub.barrier().await else { return HubToAgent::EnrolRejected(EnrolRejection::Unavailable) };
             // An agent that missed the response retries with the same key and gets the same response, even if the token
             // is no longer valid.
             match hub.read(|world| super::agent_of(world, &public_key)) {
-                Some(agent) => enrolled(hub, agent, index).await,
+                Some(agent) => enrolled(dispatcher, agent, index).await,
                 None => return HubToAgent::EnrolRejected(enrol_rejection(&rejection)),
             }
         }
@@ -167,17 +172,19 @@ fn enrol_rejection(rejection: &Rejection) -> EnrolRejection {
 }
 
 /// Catches up with the log, and builds the response for the agent that already has this key.
-async fn enrolled_before(hub: &Hub, public_key: &[u8; 32]) -> Option<Enrolled> {
+async fn enrolled_before(dispatcher: &Dispatcher, public_key: &[u8; 32]) -> Option<Enrolled> {
+    let hub = &dispatcher.hub;
     let index = hub.barrier().await.ok()?;
     let agent = hub.read(|world| super::agent_of(world, public_key))?;
-    enrolled(hub, agent, index).await
+    enrolled(dispatcher, agent, index).await
 }
 
 /// Waits for this node to apply event `index`, and builds the response for an enrolled agent.
-async fn enrolled(hub: &Hub, agent: AgentId, index: forge_event::EventIndex) -> Option<Enrolled> {
+async fn enrolled(dispatcher: &Dispatcher, agent: AgentId, index: forge_event::EventIndex) -> Option<Enrolled> {
+    let hub = &dispatcher.hub;
     hub.wait_applied(index, EXCHANGE_TIMEOUT).await;
     hub.read(|world| {
         let provider = world.agents.get(agent)?.provider;
-        Some(Enrolled { agent, provider, cluster: world.genesis, hubs: super::hubs(world) })
+        Some(Enrolled { agent, provider, cluster: world.genesis, hubs: dispatcher.hubs_to_remember(world) })
     })
 }

@@ -1,8 +1,9 @@
 //! The session handshake: receive the greeting and `Hello`, commit `agent.joined`, send `Welcome`.
 
+use super::Dispatcher;
 use super::listener::close_incompatible;
 use super::resume::lease_states;
-use super::router::{Registration, Sessions};
+use super::router::Registration;
 use super::streams::ControlReader;
 use crate::handle::Hub;
 use forge_api::text;
@@ -40,11 +41,11 @@ pub(super) struct Joined<C: Connection> {
 /// # Errors
 /// The code to close the connection with, unless it has been closed with a more specific reason.
 pub(super) async fn join<C: Connection>(
-    hub: &Hub,
-    sessions: &Sessions,
+    dispatcher: &Dispatcher,
     connection: &C,
     key: &[u8; 32],
 ) -> Result<Joined<C>, CloseCode> {
+    let Dispatcher { hub, sessions, .. } = dispatcher;
     if hub.refuses_agents() {
         return Err(CloseCode::Unavailable);
     }
@@ -69,7 +70,7 @@ pub(super) async fn join<C: Connection>(
     let Ok(Ok(first)) = timeout_at(deadline, control.next::<AgentToHub>()).await else {
         return Err(CloseCode::Protocol);
     };
-    let AgentToHub::Hello(hello) = first.into_current() else { return Err(CloseCode::Protocol) };
+    let AgentToHub::Hello(hello) = first else { return Err(CloseCode::Protocol) };
     let is_valid = hello.agent == agent && hello.held.len() + hello.unacknowledged.len() <= PRESENTED_MAX;
     if !is_valid {
         return Err(CloseCode::Protocol);
@@ -81,7 +82,7 @@ pub(super) async fn join<C: Connection>(
     }
     // Register before reading the state, so that no later event is missed.
     let registered = sessions.register(agent, index, connection.clone());
-    let welcome = welcome(hub, agent, index, &hello).ok_or(CloseCode::Rejoin)?;
+    let welcome = welcome(dispatcher, agent, index, &hello).ok_or(CloseCode::Rejoin)?;
     let epoch = welcome.epoch;
     let position = welcome.position;
     let bytes = frame::encode(&HubToAgent::Welcome(welcome));
@@ -193,7 +194,8 @@ pub(super) async fn agent_of_key(hub: &Hub, key: &[u8; 32]) -> Result<AgentId, C
 }
 
 /// Builds the `Welcome` message. Returns `None` if a newer session of the same agent has superseded this one.
-fn welcome(hub: &Hub, agent: AgentId, index: EventIndex, hello: &Hello) -> Option<Welcome> {
+fn welcome(dispatcher: &Dispatcher, agent: AgentId, index: EventIndex, hello: &Hello) -> Option<Welcome> {
+    let hub = &dispatcher.hub;
     hub.read(|world| {
         let record = world.agents.get(agent)?;
         record.session.filter(|s| s.joined == index && s.node == hub.node())?;
@@ -205,7 +207,7 @@ fn welcome(hub: &Hub, agent: AgentId, index: EventIndex, hello: &Hello) -> Optio
             chain: chain.head,
             signed: chain.signed,
             leases: if hello.incarnation == incarnation { lease_states(world, agent, hello) } else { Vec::new() },
-            hubs: super::hubs(world),
+            hubs: dispatcher.hubs_to_remember(world),
             incarnation,
         })
     })

@@ -96,6 +96,8 @@ const GROUP_COMMIT_INTERVAL: Duration = Duration::from_millis(200);
 pub struct RestAccess {
     /// Returns the CA certificates, which can be reloaded, or `None` if TLS is disabled.
     pub ca_pem: Arc<dyn Fn() -> Option<String> + Send + Sync>,
+    /// The public key under which all nodes of a declared cluster answer, whichever disks they have.
+    pub cluster_key: Option<[u8; 32]>,
 }
 
 /// State shared by all agent sessions on a node.
@@ -182,6 +184,19 @@ pub fn hubs(world: &World) -> Vec<HubAddress> {
         public_key: node.public_key,
     });
     hubs.take(HUB_ADDRESSES_MAX).collect()
+}
+
+impl Dispatcher {
+    /// Returns the [`hubs`] for an agent to remember. A declared cluster may replace every node while the agent is
+    /// switched off, so each of its addresses is listed with the cluster's key too.
+    fn hubs_to_remember(&self, world: &World) -> Vec<HubAddress> {
+        let mut hubs = hubs(world);
+        if let Some(public_key) = self.rest.as_ref().and_then(|rest| rest.cluster_key) {
+            hubs.extend(Vec::from_iter(hubs.iter().map(|hub| HubAddress { public_key, ..hub.clone() })));
+            hubs.truncate(HUB_ADDRESSES_MAX);
+        }
+        hubs
+    }
 }
 
 /// Looks up an agent by its public key.

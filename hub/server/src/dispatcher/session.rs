@@ -31,9 +31,9 @@ const CONTROL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Serves a connection authenticated as `key` until its session is closed in the log.
 pub async fn serve<C: Connection>(dispatcher: Arc<Dispatcher>, connection: C, key: [u8; 32], stop: CancellationToken) {
-    let Dispatcher { hub, sessions, metrics, .. } = &*dispatcher;
+    let Dispatcher { hub, metrics, .. } = &*dispatcher;
     // Boxed so that an idle session does not hold on to the handshake's memory.
-    let joining = Box::pin(join(hub, sessions, &connection, &key));
+    let joining = Box::pin(join(&dispatcher, &connection, &key));
     let joined = tokio::select! {
         biased;
         () = stop.cancelled() => Err(CloseCode::GoingAway),
@@ -437,7 +437,7 @@ impl<'a, C: Connection> Session<'a, C> {
 
     /// Sends the agent the current addresses of the hub's nodes.
     fn send_hubs(&mut self) {
-        let hubs = self.hub.read(super::hubs);
+        let hubs = self.hub.read(|world| self.dispatcher.hubs_to_remember(world));
         let bytes = frame::encode(&HubToAgent::Addresses(hubs));
         // The message is short and the stream is almost always empty, so the write completes immediately. If not, the
         // agent has stopped reading. Close the connection, and it will get the addresses when it reconnects.

@@ -184,7 +184,9 @@ impl Node {
         let sessions = SideRuntime::for_sessions().map_err(NodeError::Thread)?;
         let ca = certificates.ca.subscribe();
         let serves_tls = !file.plain_rest;
-        let rest = RestAccess { ca_pem: Arc::new(move || serves_tls.then(|| ca.borrow().certificate.clone())) };
+        let cluster_key = file.declaration.as_ref().map(|_| ca.borrow().identity().public_key());
+        let rest =
+            RestAccess { ca_pem: Arc::new(move || serves_tls.then(|| ca.borrow().certificate.clone())), cluster_key };
         let planner_runtime = Some(tokio::runtime::Handle::current());
         let resources =
             NodeResources { installed, bucket, rest: Some(rest), planner_runtime, ..NodeResources::default() };

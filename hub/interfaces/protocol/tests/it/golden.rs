@@ -6,7 +6,6 @@ use forge_event::{
 };
 use forge_protocol::log::{LogPart, LogRequest, Stream};
 use forge_protocol::message::{Secret, WorkerGroup};
-use forge_protocol::previous::PreviousHello;
 use forge_protocol::{
     AgentToHub, Assign, BlobAccess, BlobGrant, CancelReason, Checkpoint, EndReason, EnrolRejection, Enrolled, Greeting,
     Hello, HubAddress, HubToAgent, LeaseState, Signature, TaskSample, Token, TokenKind, Welcome, frame,
@@ -40,9 +39,12 @@ fn agent_to_hub() -> Vec<(&'static str, AgentToHub)> {
         time_left: None,
         is_ephemeral: true,
         release: "0.1.0".into(),
-        features: Some(["command/9", "command.network"].into_iter().collect()),
+        features: Some(
+            ["command/9", "command.network", "command.each.table", "command.checkpoint"].into_iter().collect(),
+        ),
     };
-    let previous_hello = PreviousHello {
+    let hello = Hello {
+        process: Some(ProcessId(0x1234_5678)),
         agent: AgentId(37),
         cpus: 4,
         capabilities,
@@ -54,9 +56,7 @@ fn agent_to_hub() -> Vec<(&'static str, AgentToHub)> {
         epoch: Some(4),
         unacknowledged: vec![(LeaseId { shard: 18, ..lease() }, Digest([2; 32]))],
     };
-    let hello = Hello { process: Some(ProcessId(0x1234_5678)), ..previous_hello.clone().into() };
     vec![
-        ("hello", AgentToHub::PreviousHello(previous_hello)),
         ("hello_with_process", AgentToHub::Hello(hello)),
         ("signature", AgentToHub::SignResults(Signature { upto: 300, head: [3; 32], signature: [[4; 32], [5; 32]] })),
         (
@@ -90,7 +90,6 @@ fn agent_to_hub() -> Vec<(&'static str, AgentToHub)> {
         ("enrol", AgentToHub::Enrol { secret: Secret([6; 32]) }),
         ("already_running", AgentToHub::AlreadyRunning),
         ("answer", AgentToHub::Answer { question: Digest([5; 32]), bytes: b"x".into(), attachment: b"log".into() }),
-        ("failed", AgentToHub::PreviousFailed { code: "bad_payload".into(), detail: "cut short".into() }),
         (
             "failed_unstarted",
             AgentToHub::Failed { code: "agent_disk".into(), detail: "read-only".into(), never_started: true },
@@ -221,12 +220,12 @@ fn frames_match_the_golden_file() {
 
 /// Messages embed types of `forge_event`. If one of those has to change, give the protocol a copy of it as it is.
 #[test]
-fn messages_of_release_0_3_keep_their_encoding() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/0.3/transcript.txt");
+fn messages_of_release_0_4_keep_their_encoding() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/0.4/transcript.txt");
     let frozen = std::fs::read_to_string(path).expect("read the transcript");
     let current = golden();
     for line in frozen.lines() {
-        assert!(current.lines().any(|own| own == line), "agents of release 0.3 depend on this: {line}");
+        assert!(current.lines().any(|own| own == line), "agents of release 0.4 depend on this: {line}");
     }
 }
 

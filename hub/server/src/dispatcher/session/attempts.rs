@@ -139,7 +139,7 @@ impl<C: Connection> Session<'_, C> {
 
     /// Handles what the agent has sent on an attempt's stream: a result, a failure or nothing.
     fn handle_response(&mut self, lease: LeaseId, bytes: &[u8]) {
-        match decode_response(bytes).map(|response| response.map(AgentToHub::into_current)) {
+        match decode_response(bytes) {
             Ok(Some(AgentToHub::Answer { question, bytes, attachment })) => {
                 // The agent signs the assignment's digest with its result. Recording a result for a different
                 // assignment would make the whole log fail its audit.
