@@ -4,8 +4,9 @@ Run it once for each release, and never replace what a published release has rec
 
     FORGE=target/debug/forge PYTHONPATH=hub/python:tests/harness python3 tests/system/released.py
 
-With the name of an earlier recording as its argument, it upgrades that data directory instead. Records of finished jobs
-are never rewritten, so they have to stay readable after their own format can no longer be imported.
+With `--busy`, the hub also pays providers and has a built-in job that is half done. From format 4 on, it is then killed
+instead of stopped. With the name of an earlier recording as its argument, the script upgrades that data directory
+instead, because an upgrade does not rewrite the records of finished jobs.
 
 The keys in the archive belong to a cluster that existed only during that run.
 """
@@ -17,6 +18,7 @@ import contextlib
 import hashlib
 import json
 import pickle
+import re
 import shutil
 import struct
 import subprocess
@@ -42,15 +44,16 @@ ln -s 1 out/link
 echo '{"files": '"$1"'}'
 """
 FINISHED = ["pi", "sweep", "reused", "failed", "saved", "added", "calls", "recent"]
+HALF_DONE = "submit monte_carlo model=pi samples=4e7 seed=11 --shard-cells 1000000"
 
 
 @contextlib.contextmanager
-def running_node(site: Cluster, name: str) -> Iterator[forge_hub.Client]:
-    """Run a node from its data directory, and shut it down cleanly."""
+def running_node(site: Cluster, name: str, is_killed: bool = False) -> Iterator[forge_hub.Client]:
+    """Run a node from its data directory, and then shut it down cleanly or kill it."""
     site.start_node(name, "--listen 127.0.0.1:0")
     with forge_hub.Client(site.urls[name], site.admin_key) as client:
         yield client
-    site.stop(name)
+    (site.kill if is_killed else site.stop)(name)
 
 
 @contextlib.contextmanager
@@ -133,25 +136,61 @@ def _work(site: Cluster, hub: forge_hub.Client) -> None:
     site.json("job pause unfinished")
 
 
+def _pay_out(site: Cluster, is_held_by_time: bool) -> None:
+    """Leave one payout that has been paid, and one that has only been requested."""
+    if is_held_by_time:
+        site.json("cluster set --verification holding_days=0")
+
+    def request() -> Any:
+        # Otherwise, earnings are released when later results have been confirmed.
+        site.json("submit monte_carlo model=pi samples=8e6 --shard-cells 1000000 --verify critical")
+        done = site.run([FORGE, "payout", "request", "north", "0.00001", "-o", "json"])
+        return done.returncode == 0 and json.loads(done.stdout)["id"]
+
+    site.json(f"payout confirm {wait_until(request, 'payable earnings')} --reference 4711")
+    assert request()
+
+
+def _keep_busy(site: Cluster, hub: forge_hub.Client, is_held_by_time: bool) -> None:
+    for name in ("north", "south"):
+        site.json(f"provider create {name}")
+        invitation = f"--provider {name}" + (" --anchor" if name == "south" else "")
+        site.add_agent(name, f"--hostname {name} --sandbox off", cpus=1, invitation=invitation)
+    _pay_out(site, is_held_by_time)
+    site.json(f"{HALF_DONE} --name half --detach")
+    wait_until(lambda: Decimal(hub.job("half").status()["credits"]["spent"]) > 0)
+    site.json("job pause half")
+    for name in ("north", "south"):
+        site.stop(name)
+    assert not hub.job("half").status().get("ended_at")
+
+
+def payouts(hub: forge_hub.Client) -> list[dict[str, Any]]:
+    return [_pick(payout, "id provider amount state reference") for payout in hub.request("GET", "/v1/payouts")["data"]]
+
+
 def _anonymous(entry: tarfile.TarInfo) -> tarfile.TarInfo:
     entry.uid = entry.gid = 0
     entry.uname = entry.gname = ""
     return entry
 
 
-def record(site: Cluster) -> None:
+def record(site: Cluster, is_busy: bool) -> None:
     site.json(f"hub init --data n1 {ADDRESS}")
     settings = site.folder / "n1/node.toml"
     ordinary = settings.read_text()
     # Even this short log then has archive segments.
     settings.write_text(ordinary + "[testing]\nsegment_events = 64\n")
-    with running_node(site, "n1") as hub:
+    is_format_4_or_later = not re.search(r"format [123]\b", site.forge("--version"))
+    with running_node(site, "n1", is_killed=is_busy and is_format_4_or_later) as hub:
         _work(site, hub)
+        if is_busy:
+            _keep_busy(site, hub, is_format_4_or_later)
         seen = observe(site, hub)
-        expected = _back_up(site) | {"seen": seen}
+        expected = _back_up(site) | {"seen": seen} | ({"payouts": payouts(hub)} if is_busy else {})
     settings.write_text(ordinary)
     expected["replayed"] = _pick(site.json("audit verify log.forge --results"), "state_digest jobs balances")
-    _save(site, expected["release"], expected)
+    _save(site, expected["release"] + ("-busy" if is_busy else ""), expected)
 
 
 def record_upgrade(site: Cluster, name: str) -> None:
@@ -195,7 +234,7 @@ def _save(site: Cluster, recording: str, expected: dict[str, Any]) -> None:
 if __name__ == "__main__":
     with Cluster() as cluster:
         cluster.make_current()
-        if len(sys.argv) > 1:
-            record_upgrade(cluster, sys.argv[1])
+        if sys.argv[1:] in ([], ["--busy"]):
+            record(cluster, is_busy="--busy" in sys.argv)
         else:
-            record(cluster)
+            record_upgrade(cluster, sys.argv[1])
