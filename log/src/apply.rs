@@ -355,6 +355,12 @@ fn load(file: &SnapshotFile, files: &Arc<dyn Files>, machine: &dyn StateMachine)
 /// Before a snapshot of the previous cluster format is converted, keeps a copy of it, and marks it so that the
 /// conversion is repeated after a restart.
 fn keep_handover(file: &SnapshotFile, handover: &Handover, files: &Arc<dyn Files>) -> io::Result<()> {
+    keep_copy(file, handover, files)?;
+    handover.mark(&**files)
+}
+
+/// Copies a snapshot's state to the file of `handover`, unless that is there already.
+pub(crate) fn keep_copy(file: &SnapshotFile, handover: &Handover, files: &Arc<dyn Files>) -> io::Result<()> {
     let kept = handover.file(files);
     if !kept.verify().is_ok_and(|header| header.head == handover.head) {
         let mut copy = files.create(&kept.name)?;
@@ -362,7 +368,7 @@ fn keep_handover(file: &SnapshotFile, handover: &Handover, files: &Arc<dyn Files
             .section(|out| file.copy_state(out))?;
         copy.finish()?;
     }
-    handover.mark(&**files)
+    Ok(())
 }
 
 /// Installs the snapshot that this node received before it was upgraded, and that its previous build could not read.
@@ -419,7 +425,10 @@ impl RaftStateMachine<Types> for Applier {
     async fn get_snapshot_builder(&mut self) -> Builder {
         let mut version = Version::with_format(self.machine.format());
         let mut handovers = self.progress.handovers.borrow().clone();
-        let freeze: FrozenState = match handovers.pop_if(|handover| handover.head == self.head) {
+        // The previous build cannot resume from a state that this release has rebuilt.
+        let is_resumable =
+            |handover: &mut Handover| handover.head == self.head && handover.version.release != version.release;
+        let freeze: FrozenState = match handovers.pop_if(is_resumable) {
             // No batch has been written since the upgrade. Write the snapshot in the previous format, by copying the
             // handover's state, so that the previous build can still resume from it.
             Some(handover) => {

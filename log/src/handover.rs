@@ -4,13 +4,13 @@
 //! A build cannot apply the batches of another format. It can therefore take a log over only at a *handover point*: a
 //! snapshot that no batch of the previous format follows. The previous build marks such a snapshot after the *barrier*,
 //! the batch that starts an upgrade and ends the format. It also does so when the only member of a cluster shuts down
-//! cleanly.
+//! cleanly. After a crash, [`catch_up`](crate::catch_up) makes the point.
 
 use crate::encoding::{from_bytes, to_bytes};
 use crate::files::Files;
 use crate::snapshot::{self, SnapshotFile};
 use forge_event::codec::{frame, unframe};
-use forge_event::{EventIndex, Head, Version, imports_format};
+use forge_event::{EventIndex, Head, Version};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -24,6 +24,8 @@ const MARKER_FILE: &str = "handover";
 /// The file for a snapshot that came from a leader with a newer cluster format, including the state machine's on-disk
 /// data. It is installed once this node has been upgraded.
 pub(crate) const PENDING_FILE: &str = "handovers/pending.snapshot";
+const RECOVERY_ADVICE: &str =
+    ". If all nodes have stopped, `forge hub recover --force-i-understand` can instead continue from this one alone";
 const RECORD_VERSION: u8 = 1;
 const RECORD_BYTES_MAX: usize = 256;
 
@@ -46,7 +48,11 @@ impl Handover {
     /// Returns the file with the snapshot of the state at this point. The file is kept until the log is pruned past
     /// this point.
     pub(crate) fn file(&self, files: &Arc<dyn Files>) -> SnapshotFile {
-        SnapshotFile { files: files.clone(), name: format!("handovers/{:03}.snapshot", self.version.format) }
+        let Version { format, release } = self.version;
+        // A format has two handovers if a later release has rebuilt its last state.
+        let is_first_release = (release.major, release.minor) == (0, format.into());
+        let suffix = if is_first_release { String::new() } else { format!("-{release}") };
+        SnapshotFile { files: files.clone(), name: format!("handovers/{format:03}{suffix}.snapshot") }
     }
 
     /// Durably records that a build with the next cluster format may take over from the snapshot at this point.
@@ -61,15 +67,11 @@ pub enum VersionError {
     #[error("the data directory needs release {found} or later, but this build is {own}; install {}", .found.release)]
     Newer { found: Version, own: Version },
     #[error(
-        "the data directory was written by release {found}, but this build is {own} and cannot import that \
-         cluster format; nothing was changed. Upgrade one cluster format at a time"
-    )]
-    TooOld { found: Version, own: Version },
-    #[error(
         "the data directory was last used by release {found}, which has not handed it over to this build, {own}; \
          nothing was changed. Run {} once more: shut a single node down cleanly, or keep the node running while its \
-         cluster is upgraded",
-        .found.release
+         cluster is upgraded{}",
+        .found.release,
+        if forge_event::applies_format(.own.format, .found.format) { RECOVERY_ADVICE } else { "" }
     )]
     NotHandedOver { found: Version, own: Version },
     #[error("this build cannot take over from release {found}, and has changed nothing: {reason}")]
@@ -103,13 +105,12 @@ pub fn check_version(files: &Arc<dyn Files>, format: u8) -> Result<Option<Versio
     match formats_ahead {
         None => Err(VersionError::Newer { found, own }),
         Some(0) => Ok(None),
-        Some(_) if imports_format(format, found.format) => {
+        Some(_) => {
             // The previous format can be imported only if its build marked the newest snapshot as the handover point.
             let marker: Option<Handover> = read_record(&**files, MARKER_FILE)?;
             let is_marked = marker.zip(newest).is_some_and(|(marker, newest)| marker.head == newest.head);
             if is_marked { Ok(Some(found)) } else { Err(VersionError::NotHandedOver { found, own }) }
         }
-        Some(_) => Err(VersionError::TooOld { found, own }),
     }
 }
 

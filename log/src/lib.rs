@@ -56,7 +56,7 @@ pub use crate::log::{
 };
 pub use crate::machine::{CommittedBatch, FrozenState, StateMachine};
 pub use crate::options::{Disk, Executor, FsyncObserver, Options};
-pub use crate::raft::{OpenError, RaftLog, make_sole_voter};
+pub use crate::raft::{CatchUp, OpenError, RaftLog, catch_up, make_sole_voter};
 pub use crate::random::seed_this_thread;
 pub use crate::role::{Health, LAG_ENTRIES_MAX, PeerStatus, Role, RoleState, Status};
 pub use crate::shortage::is_shortage;

@@ -94,7 +94,7 @@ pub enum ReadError {
     Damaged { first: EventIndex, last: EventIndex },
     #[error("the log has been pruned up to event {last}")]
     Pruned { last: EventIndex },
-    #[error("the events up to {last} were written by release {version}, and this build cannot decode them")]
+    #[error("the events up to {last} were written by release {version}, and this build cannot replay them")]
     OtherFormat { last: EventIndex, version: Version },
     #[error("{reason}")]
     Unsupported { reason: String },
@@ -313,8 +313,8 @@ pub trait Log: Send + Sync + 'static {
     /// while.
     fn make_room(&self) {}
 
-    /// Streams batches from the one that contains event `from` to the current end of the log. A batch of an
-    /// earlier cluster format yields [`ReadError::OtherFormat`].
+    /// Streams batches from the one that contains event `from` to the current end of the log. The events of an
+    /// earlier cluster format are converted, and must not be applied.
     fn read(&self, from: EventIndex) -> BoxStream<'static, Result<ReadBatch, ReadError>>;
 
     /// Like [`Log::read`], but decodes only the headers, so it works for every cluster format.

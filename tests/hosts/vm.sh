@@ -57,7 +57,7 @@ deb)
     install -D -m 644 "$from/debian/needrestart.conf" "$tree/etc/needrestart/conf.d/forge-hub.conf"
     install -D -t "$tree/DEBIAN" "$from"/debian/p*
     (cd "$tree" && find etc -type f -printf '/%p\n') > "$tree/DEBIAN/conffiles"
-    sed "s/@VERSION@/0.1.0/; s/@ARCHITECTURE@/amd64/; s/@KIB@/1/" "$from/debian/control" > "$tree/DEBIAN/control"
+    sed "s/@VERSION@/0.5.0/; s/@ARCHITECTURE@/amd64/; s/@KIB@/1/" "$from/debian/control" > "$tree/DEBIAN/control"
     dpkg-deb --root-owner-group -Znone --build "$tree" "$dir/forge-hub.deb" >/dev/null
     rm -rf "$tree"; echo "$dir/forge-hub.deb" ;;
 start)

@@ -1,11 +1,11 @@
-//! After an upgrade, every reader of history either works or names the release that can read the rest.
+//! After an upgrade, the earlier events can still be read. Only a replay of them needs their release.
 
 use forge_adapters::Registry;
 use forge_event::{CLUSTER_FORMAT, Release};
 use forge_hub::node::exported;
 use forge_projections::replay::{Check, Options, Verifier};
 use forge_tests::{Client, EventStream, Job, LocalCluster, null_job, until, until_true};
-use serde_json::json;
+use serde_json::{Value, json};
 use std::io::Write;
 
 const NEXT_FORMAT: u8 = CLUSTER_FORMAT + 1;
@@ -32,7 +32,7 @@ async fn history_crosses_an_upgrade() {
     let result = job.result(&client).await;
     let retirements = async || client.get("/v1/events?type=job.retired").await.is(200).json();
     until_true("the job has retired", async || retirements().await["data"][0].is_object()).await;
-    let closing = client.get("/v1/ledger/statements").await.is(200).json()["closing"].take();
+    let before = history(&client, &job).await;
 
     cluster.drain_node("n1").await;
     let settings = std::fs::File::options().append(true).open(format!("{}/node.toml", cluster.data_dir("n1")));
@@ -43,11 +43,11 @@ async fn history_crosses_an_upgrade() {
     let last = client.get("/v1/log/pruning").await.is(200).json()["unreadable_index"].as_u64().expect("an index");
 
     assert_eq!(job.result(&client).await, result);
-    assert_eq!(client.get("/v1/ledger/statements").await.is(200).json()["opening"], closing);
-    readers_name_the_release(&client, &job, last).await;
+    assert_eq!(history(&client, &job).await, before);
+    replays_name_the_release(&client, &job, last).await;
     let path = format!("/v1/events?subject={}&until=terminal", job.id);
-    let frames = EventStream::open(&client, &path, Some(last - 1)).await.until("end").await;
-    assert_eq!(frames.iter().map(|frame| frame.event.as_str()).collect::<Vec<_>>(), ["gap"]);
+    let frames = EventStream::open(&client, &path, Some(0)).await.until("end").await;
+    assert_eq!(frames.first().map(|frame| frame.event.as_str()), Some("job.submitted"));
 
     let whole = cluster.export(&client).await;
     assert_eq!(ranges(&[&whole], CLUSTER_FORMAT), [(1, Check::Derived), (last + 1, Check::Hashed)]);
@@ -60,37 +60,31 @@ async fn history_crosses_an_upgrade() {
     assert_eq!(client.get("/v1/log?from=1").await.is(410).problem(), "history_pruned");
 }
 
-async fn readers_name_the_release(client: &Client, job: &Job, last: u64) {
-    let release = Release::CURRENT.to_string();
-    for path in [
-        format!("/v1/state/digest?at={}", last - 1),
-        format!("/v1/log?from={last}&limit=1"),
-        format!("/v1/events?after={}", last - 1),
-        format!("/v1/events?subject={}", job.id),
-        "/v1/log/export?from=1&format=ndjson".into(),
-        "/v1/jobs?at=2020-01-01".into(),
-        "/v1/ledger/statements?from=2020-01-01".into(),
-    ] {
+/// Returns what users read about a job's past.
+async fn history(client: &Client, job: &Job) -> [Value; 3] {
+    let get = async |path: String, field| client.get(&path).await.is(200).json()[field].take();
+    let events = get(format!("/v1/events?subject={}", job.id), "data").await;
+    let events = events.as_array().expect("a list").iter().map(|event| json!([event["type"], event["data"]]));
+    [
+        events.collect(),
+        get("/v1/ledger/statements?from=2020-01-01".into(), "entries").await,
+        get(format!("/v1/jobs/{}/shards", job.id), "data").await,
+    ]
+}
+
+async fn replays_name_the_release(client: &Client, job: &Job, last: u64) {
+    for path in [format!("/v1/state/digest?at={}", last - 1), "/v1/jobs?at=2020-01-01".into()] {
         let response = client.get(&path).await.is(410);
         assert_eq!(response.problem(), "history_before_upgrade", "{path}");
         assert_eq!(response.json()["last_index"], last, "{path}");
-        assert_eq!(response.text("release"), release, "{path}");
+        assert_eq!(response.text("release"), Release::CURRENT.to_string(), "{path}");
     }
     for path in [
-        "/v1/events".into(),
-        "/v1/log".into(),
-        "/v1/log/export?format=ndjson".into(),
-        "/v1/ledger/statements".into(),
-        format!("/v1/events?subject={}&order=desc", job.id),
-        format!("/v1/jobs/{}/shards", job.id),
-        format!("/v1/shards/{}.0", job.id),
+        format!("/v1/jobs?at={last}"),
+        format!("/v1/log?from={last}&limit=1"),
+        "/v1/log/export?from=1&format=ndjson".into(),
         format!("/v1/shards/{}.0/explain", job.id),
     ] {
-        let response = client.get(&path).await.is(200);
-        let warning = response.header("forge-warning");
-        assert!(warning.is_some_and(|text| text.contains(&release)), "{path}: {warning:?}");
-    }
-    for path in [format!("/v1/jobs?at={last}"), format!("/v1/events?after={last}")] {
         assert_eq!(client.get(&path).await.is(200).header("forge-warning"), None, "{path}");
     }
 }

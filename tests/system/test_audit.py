@@ -7,6 +7,7 @@ import re
 import sqlite3
 import sys
 import threading
+from collections import Counter
 from decimal import Decimal
 from pathlib import Path
 
@@ -67,6 +68,28 @@ def test_auditors_key_gets_no_variables_even_of_its_own_users_job():
         job = admin.send("POST", "/v1/jobs?project=demo", request).json["id"]
         assert admin.get(f"/v1/jobs/{job}").json["request"]["spec"]["env"] == {"TOKEN": "secret"}
         assert auditor.get(f"/v1/jobs/{job}").json["request"]["spec"]["env"] == {"TOKEN": "<hidden>"}
+
+
+def test_one_report_traces_a_figure_to_its_machines_and_payments():
+    with Cluster() as cluster:
+        cluster.start_dev("--agents 3")
+        job = cluster.json("submit monte_carlo model=pi samples=6e6 --shard-cells 100000 --verify critical")
+        cluster.sh("forge invite eva --auditor > invitation; sh invitation")
+        report = cluster.json(f"audit job {job['id']}")
+        assert (report["figure"], report["submitter"]) == (job["result"]["summary"], "dev")
+        assert report["request"]["spec"]["model"] == "pi"
+        assert report["confirmed"] == report["total"] == len(report["shards"]) == 60
+        assert all(
+            shard["checked_by"] and shard["computed_by"] not in shard["checked_by"] for shard in report["shards"]
+        )
+
+        events = [json.loads(line) for line in cluster.forge("audit export - -o ndjson").splitlines()]
+        earned = Counter()
+        for event in events:
+            if event.get("type") == "credit.accrued":
+                earned[event["data"]["provider"]] += Decimal(event["data"]["payout"])
+        assert {paid["provider"]: Decimal(paid["earned"]) for paid in report["payments"]} == earned
+        assert cluster.forge(f"audit job {job['id']}").count(f" {job['id']}.") == 50
 
 
 def test_auditor_reads_an_event_in_the_same_form_everywhere():

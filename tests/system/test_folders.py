@@ -143,6 +143,5 @@ def test_tasks_get_their_own_parts_of_a_shared_blob(lab):
 
 def test_option_of_the_last_release_names_its_replacement(lab, hub):
     assert "`--set seed=VALUE`" in run(lab, "--seed 1 -- true", 2)
-    assert "`--input PATH:rw`" in run(lab, "--writable-input a -- true", 2)
     with pytest.raises(TypeError, match=r"set=\{'seed'"):
         hub.options(seed=1)

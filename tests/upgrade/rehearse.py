@@ -3,7 +3,6 @@
 import functools
 import hashlib
 import itertools
-import json
 import subprocess
 import sys
 from pathlib import Path
@@ -11,11 +10,11 @@ from pathlib import Path
 from cluster import wait_until
 from history import ANALYSIS, History
 from installation import NEW, OLD, InstalledCluster
-from mishaps import cancelled, check_blocked, straggler
+from mishaps import cancelled, straggler
 from pool import pool
 from scenario import run
 from traffic import TASK_OPTIONS, traffic, wait_for_calls
-from unfinished import CHANGED_KINDS, half_finished_jobs, job_of_changed_kind
+from unfinished import CHANGED_JOB, check_planned_again, half_finished_jobs, pause_midway
 
 #: The exit code of `forge audit verify` if it has found no fault, but needs another release for some events.
 PARTLY_VERIFIED = 10
@@ -41,27 +40,19 @@ def check_refusal(binary, reason):
 
 
 def restart(cluster):
-    with job_of_changed_kind(cluster) as job:
-        cluster.stop("n1")
-        check_refusal(NEW, f"job {job} ")
-        cluster.resume("n1")
     reinstall(cluster, "n1")
 
 
 def crash(cluster):
     cluster.kill("n1")
-    check_refusal(NEW, cluster.release(OLD))
+    cluster.install("n1", NEW)
     cluster.resume("n1")
-    reinstall(cluster, "n1")
 
 
 def command(cluster):
     for node in cluster.nodes:
         cluster.install(node, NEW)
-    with job_of_changed_kind(cluster) as job:
-        check_blocked(f"job {job} ")
-    plan = cluster.json("cluster upgrade --dry-run")
-    assert set(plan["incompatible_kinds"]) == CHANGED_KINDS, plan
+    cluster.forge("cluster upgrade --dry-run")
     cluster.forge("cluster upgrade --yes", binary=NEW, seconds=180)
 
 
@@ -88,20 +79,12 @@ def check_mixed_agents(cluster):
 
 
 def check_audit(cluster, export):
-    """Between them, the two binaries derive every batch again, and check both sides of the handover."""
+    """The new binary alone leaves a part of the log open. With the old one, it gives one verdict."""
     cluster.forge(f"audit export {export}", binary=NEW)
-    line = f"audit verify {export} -o json"
-    old = json.loads(cluster.forge(line, binary=OLD, code=PARTLY_VERIFIED))
-    new = json.loads(cluster.forge(line, binary=NEW, code=PARTLY_VERIFIED))
-    assert [part["check"] for part in old["ranges"]] == ["derived", "hashed"], old
-    assert [part["check"] for part in new["ranges"]] == ["hashed", "derived"], new
-    before = old["ranges"][0]
-    after = new["ranges"][1]
-    bounds = [before["first_index"], before["last_index"] + 1, after["last_index"]]
-    assert bounds == [1, after["first_index"], new["events"]], f"{before} and {after} leave a gap"
-    assert old["head"] == new["head"], "the binaries arrive at different heads"
-    assert old["upgrades"][0]["snapshot_compared"], old
-    assert new["upgrades"][0]["import_repeated"], new
+    alone = cluster.json(f"audit verify {export}", binary=NEW, code=PARTLY_VERIFIED)
+    assert [part["check"] for part in alone["ranges"]] == ["folded", "derived"], alone
+    joined = cluster.json(f"audit verify {export} --with {OLD}", binary=NEW)
+    assert joined["status"] == "valid", joined
 
 
 def check_new_node(cluster):
@@ -128,6 +111,7 @@ def check_restore(cluster, history, backup, node):
 def upgrade(node_count, switch, cluster, report):
     cluster.start(node_count)
     history = History(cluster)
+    changed_job = pause_midway(cluster, CHANGED_JOB)
     if switch is not command:
         # The node is down for as long as its operator takes, and a new command would give up after a few seconds.
         cluster.variables["FORGE_WAIT_FOR_HUB"] = "1"
@@ -146,6 +130,8 @@ def upgrade(node_count, switch, cluster, report):
         history.check_reuse()
     with report.checking("a repeated job"):
         check_new_agent(cluster, history)
+    with report.checking("the half-finished job of a changed kind"):
+        check_planned_again(cluster, changed_job)
     with report.checking("agents of both releases"):
         check_mixed_agents(cluster)
     with report.checking("the audit trail"):

@@ -2,15 +2,16 @@
 
 import contextlib
 import sys
+from decimal import Decimal
 from pathlib import Path
 
 from cluster import wait_until
-from history import ANALYSIS, check_sweep
+from history import check_sweep
 from installation import OLD, OLD_PYTHONPATH
 from traffic import TASK_OPTIONS, check_exit, check_nothing_ran_twice
 
-#: The kinds whose jobs the new release cannot continue.
-CHANGED_KINDS = {"blas", "cat_model", "climate_pca", "ffmpeg", "monte_carlo"}
+#: The new release has another version of this kind, so it plans the job again.
+CHANGED_JOB = "submit monte_carlo model=pi samples=1e8 seed=3 --shard-cells 1000000"
 #: Three of eight tasks finish before the upgrade, two run through it, and three are queued. The same goes for calls.py.
 HALF = """echo started >> shared/half-$0.starts
 until [ $0 -le 3 ] || [ -e shared/second-half ]; do sleep 0.2; done
@@ -22,7 +23,7 @@ BUILT_IN_JOBS = {
 
 
 def assignment_count(cluster, job):
-    """Count the shards that a job has assigned since the last upgrade."""
+    """Count the shards that a job has assigned."""
     query = f"/v1/events?subject={job}&type=shard.assigned"
     page = cluster.get(query)
     events = page["data"]
@@ -48,13 +49,15 @@ def finish(cluster, job):
     cluster.forge(f"job wait {job}")
 
 
-@contextlib.contextmanager
-def job_of_changed_kind(cluster):
-    """Yield the ID of a job that is queued within the block, and is cancelled after it."""
-    job = cluster.forge(f"{ANALYSIS} --region nowhere --allow-wait")
-    yield job
-    cluster.forge(f"cancel {job}")
-    wait_until(lambda: cluster.get(f"/v1/jobs/{job}")["state"] == "cancelled", f"{job} to be cancelled")
+def check_planned_again(cluster, job):
+    """The job must have the bits and the price of one that the new release runs from the start."""
+    finish(cluster, job)
+    fresh = cluster.forge(f"{CHANGED_JOB} --verify none --detach -o id")
+    cluster.forge(f"job wait {fresh}")
+    results = [cluster.json(f"job result {each}") for each in (job, fresh)]
+    assert results[0] == results[1], f"the results differ: {results}"
+    spent = [Decimal(cluster.get(f"/v1/jobs/{each}")["credits"]["spent"]) for each in (job, fresh)]
+    assert spent[0] <= spent[1], f"the job has cost {spent[0]} instead of {spent[1]}"
 
 
 @contextlib.contextmanager
@@ -69,7 +72,7 @@ def half_finished_built_in_job(cluster, report, kind):
         finish(cluster, job)
         digests = {cluster.get(f"/v1/jobs/{each}")["result"]["digest"] for each in (reference, job)}
         assert len(digests) == 1, f"the results differ: {digests}"
-        after = assignment_count(cluster, job)
+        after = assignment_count(cluster, job) - before
         total = cluster.get(f"/v1/jobs/{job}")["progress"]["total"]
         assert 0 < after == total - before, f"{total} shards had {before} attempts before the upgrade, {after} after"
 

@@ -15,7 +15,6 @@ mod terminal;
 mod tests;
 
 use arguments::{kind_help, spec_arguments};
-use clap::error::ContextKind;
 use clap::{FromArgMatches, Parser};
 use commands::agent::Verb as AgentVerb;
 use commands::args::{Cli, TopLevel};
@@ -65,15 +64,6 @@ fn main() -> ExitCode {
                 {
                     output::out(&help);
                     return ExitCode::SUCCESS;
-                }
-                if error.kind() == clap::error::ErrorKind::UnknownArgument
-                    && let Some(flag) = error.get(ContextKind::InvalidArg)
-                    && error.get(ContextKind::Usage).is_some_and(|usage| usage.to_string().contains("forge run "))
-                    && let Some(replacement) = arguments::flags::replacement(&flag.to_string())
-                {
-                    let failure = fail::Failure::usage(format!("`forge run` has no option `{flag}`"));
-                    failure.with_fix(format!("use `{replacement}`")).print(output::Format::Table);
-                    return ExitCode::from(fail::USAGE);
                 }
                 let code = if error.use_stderr() { fail::USAGE } else { 0 };
                 // A closed stdout is not an error.

@@ -55,6 +55,7 @@ impl Clock {
     /// A duration means that long ago. A missing date means today, and a missing year this year.
     pub fn parse(&self, given: &str) -> Option<Timestamp> {
         match given {
+            "" => None,
             "today" => Some(self.midnight(0)),
             "yesterday" => Some(self.midnight(1)),
             _ => text::time(given).ok().or_else(|| self.parse_local(given)).or_else(|| self.parse_ago(given)),

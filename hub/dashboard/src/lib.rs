@@ -144,6 +144,7 @@ pub fn routes(node: Node) -> Router {
         .route("/jobs/{id}/resume", post(pages::job::resume))
         .route("/jobs/{id}/retry", post(pages::job::retry))
         .route("/jobs/{id}/result", get(pages::files::result))
+        .route("/jobs/{id}/audit", get(pages::audit::show))
         .route("/jobs/{id}/receipt", get(pages::files::job_receipt))
         .route("/jobs/{id}/shards", get(pages::shard_list::show))
         .route("/jobs/{id}/shards/{number}", get(pages::shard::show))

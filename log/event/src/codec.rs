@@ -1,6 +1,7 @@
 //! Framing and batch encoding. The byte layout is specified in `README.md`.
 
-use crate::batch::EventBatch;
+use crate::batch::{EventBatch, Fact};
+use crate::earlier::Reader;
 use crate::event::{Category, Event};
 use crate::limits::BATCH_BYTES_MAX;
 use crate::{CLUSTER_FORMAT, Head, RulesVersion, Timestamp, Version};
@@ -178,6 +179,44 @@ pub fn decode_as(format: u8, bytes: &[u8]) -> Result<(EventBatch, EventSpans, us
     UnsupportedFormat::check(found, format).map_err(DecodeError::Format)?;
     let (batch, spans) = decode_payload(format, payload)?;
     Ok((batch, spans, bytes.len() - rest.len()))
+}
+
+/// Like [`decode_as`], but also accepts a batch of any earlier format, whose events it [converts](crate::earlier).
+///
+/// # Errors
+/// [`DecodeError`]
+pub fn decode_up_to(format: u8, bytes: &[u8]) -> Result<(EventBatch, EventSpans, usize), DecodeError> {
+    let (found, payload, rest) = unframe(bytes, BATCH_BYTES_MAX)?;
+    if found >= format {
+        return decode_as(format, bytes);
+    }
+    let (header, body) = split_header(found, payload)?;
+    let mut reader = Reader::new(found, body);
+    let converted = convert_body(header, payload.len(), &mut reader).ok();
+    let is_whole = |(batch, _): &(EventBatch, _)| reader.remaining() == 0 && batch.len() == header.len;
+    let (batch, spans) = converted.filter(is_whole).ok_or(DecodeError::Malformed)?;
+    Ok((batch, spans, bytes.len() - rest.len()))
+}
+
+/// Reads the rest of a batch of an earlier format, whose payload has `length` bytes.
+fn convert_body(
+    BatchHeader { version, expected, at, rules_version, .. }: BatchHeader,
+    length: usize,
+    reader: &mut Reader<'_>,
+) -> Result<(EventBatch, EventSpans), serde::de::value::Error> {
+    let mut spans = Vec::new();
+    let mut read_event = |reader: &mut Reader<'_>| {
+        let start = length - reader.remaining();
+        reader.converted::<Event>().inspect(|_| spans.push(start..length - reader.remaining()))
+    };
+    let (elapsed, salt, fact_count): (_, _, usize) = reader.unchanged()?;
+    let mut facts = Vec::new();
+    for _ in 0..fact_count {
+        facts.push(Fact { origin: reader.unchanged()?, event: read_event(reader)? });
+    }
+    let decision_count: usize = reader.unchanged()?;
+    let decisions = (0..decision_count).map(|_| read_event(reader)).collect::<Result<_, _>>()?;
+    Ok((EventBatch { version, expected, at, elapsed, salt, rules_version, facts, decisions }, EventSpans(spans)))
 }
 
 /// The fields at the start of an encoded batch. Their encoding never changes, so any release can verify the hash chain,

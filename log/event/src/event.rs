@@ -386,7 +386,7 @@ events! { |e, index|
     CreditReleased Decision "credit.released" { job(e.job) hidden(false) project(Id(e.project)) }
     /// Recomputed results differ (`stages.compared`), so later stages for which the job had paid are discarded.
     CreditRefunded Decision "credit.refunded" { job(e.job) hidden(false) project(Id(e.project)) }
-    /// An agent's earnings have been held for long enough, or its later results have been confirmed.
+    /// An agent's earnings have been held for long enough.
     CreditPosted Decision "credit.posted" { subject(e.agent) provider(Id(e.provider)) }
     /// An agent is proven wrong, is contradicted by a trust anchor, or is removed as dishonest.
     CreditForfeited Decision "credit.forfeited" { subject(e.agent) }
@@ -493,4 +493,10 @@ events! { |e, index|
     ProjectOpened Fact(SetPolicy) "project.opened" { subject(e.project) project(Id(e.project)) json(fields) }
     /// A user runs `forge key approve`.
     KeyApproved Fact(SubmitJobs) "key.approved" { subject(e.key) project(OfKey(e.key)) json(fields) }
+    /// An upgrade has changed the kind of an unfinished job.
+    JobReplanned Decision "job.replanned" { job(e.job) hidden(false) json(fields) }
+    /// Only cluster format 2 has this event. `task.settled` has replaced it.
+    FailuresConfirmed Decision "failures.confirmed" { job(e.job) hidden(false) runs([&e.tasks]) json(fields) }
+    /// Only cluster format 2 has this event. `task.settled` has replaced it.
+    DisputeEnded Decision "dispute.ended" { job(e.job) hidden(false) json(fields) }
 }

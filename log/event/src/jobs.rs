@@ -54,12 +54,12 @@ pub enum Verify {
 }
 
 impl Verify {
-    /// The mode that release 0.2 calls `high`: 20% of the results are recomputed.
+    /// The mode that cluster format 2 calls `high`: 20% of the results are recomputed.
     pub const HIGH: Verify = Verify::Redundant { percent: 20 };
 }
 
 /// The stored form of [`Verify`]. It has the same variants in the same order, followed by `High`, which only jobs from
-/// release 0.2 use.
+/// formats 1 and 2 use.
 #[derive(Deserialize, JsonSchema)]
 enum StoredVerify {
     None,
@@ -362,6 +362,14 @@ pub struct JobCancelled {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct JobRetired {
     pub job: JobId,
+}
+
+/// The job starts over with this release's version of its kind. Its leases have ended, its stages are discarded, and
+/// what it has paid for them is refunded or counts towards the new plan.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
+pub struct JobReplanned {
+    pub job: JobId,
+    pub adapter_version: u16,
 }
 
 /// An operator changed the cluster's settings for finished jobs. Settings that are `None` keep their values.

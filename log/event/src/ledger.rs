@@ -150,6 +150,8 @@ named! {
         Expired = "expired",
         /// The agent is being deleted after a long absence, so it can no longer be proven wrong.
         Forgotten = "forgotten",
+        /// The agent's later results have been confirmed. Only cluster formats 1 to 3 have this reason.
+        Verified = "verified",
     }
 }
 

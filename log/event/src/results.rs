@@ -43,7 +43,7 @@ pub struct ResultRun {
     /// failed its checks.
     pub place: Option<Place>,
     /// The digest of the [assignment](crate::signing::Question) that the agent was given, which it signs together with
-    /// the result. `None` for agents of release 0.2.
+    /// the result. `None` in cluster formats 1 and 2.
     pub question: Option<Digest>,
 }
 

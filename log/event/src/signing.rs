@@ -34,7 +34,7 @@ impl Question<'_> {
 /// Extends an agent's hash chain by one result: BLAKE3(before ‖ `"j1842.17.2"` ‖ 0x01 ‖ digest ‖ question). `digest` is
 /// the result's digest, and `question` is the digest of the assignment.
 ///
-/// Agents of release 0.2 send no digest of the assignment. For them, the hashed bytes end with 0x00 ‖ digest ‖
+/// Results in cluster formats 1 and 2 name no assignment. For them, the hashed bytes end with 0x00 ‖ digest ‖
 /// BLAKE3(0x00 ‖ digest), so that one form cannot be mistaken for the other.
 pub fn extend(before: &[u8; 32], lease: LeaseId, digest: &Digest, question: Option<Digest>) -> [u8; 32] {
     let (domain, last) = match question {
@@ -75,7 +75,7 @@ pub fn key_message(agent: AgentId, new_key: &[u8; 32]) -> Vec<u8> {
 /// The message that an agent signs for a checkpoint:
 /// `"forge checkpoint v2\0"` ‖ `"a37"` ‖ 0x00 ‖ `"j1842.17.2"` ‖ 0x00 ‖ LE64(cells) ‖ digest ‖ question.
 ///
-/// `question` is the digest of the assignment. Agents of release 0.2 sign `v1`, which leaves it out.
+/// `question` is the digest of the assignment. Cluster formats 1 and 2 have `v1`, which leaves it out.
 pub fn checkpoint_message(
     agent: AgentId,
     lease: LeaseId,

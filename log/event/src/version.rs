@@ -9,14 +9,20 @@ use serde::{Deserialize, Serialize};
 /// The version of everything that the nodes of a cluster must agree on: events, how they are applied, the state, and
 /// the hub's messages. It is also the version byte of a batch's frame.
 pub const CLUSTER_FORMAT: u8 = 5;
-/// The oldest cluster format whose state this build converts.
-const IMPORTED_FORMAT_MIN: u8 = 3;
+/// The oldest cluster format whose events today's rules can apply.
+const APPLIED_FORMAT_MIN: u8 = 4;
 /// The release that this build belongs to.
 pub const RELEASE: &str = env!("CARGO_PKG_VERSION");
 
 /// Returns whether a build with the cluster format `format` can convert a state of the earlier format `found`.
 pub fn imports_format(format: u8, found: u8) -> bool {
-    found.checked_add(1) == Some(format) || format == CLUSTER_FORMAT && (IMPORTED_FORMAT_MIN..format).contains(&found)
+    (1..format).contains(&found)
+}
+
+/// Returns whether a build with the cluster format `format` can apply the events of the earlier format `found` to that
+/// format's state. It cannot derive their decisions again.
+pub fn applies_format(format: u8, found: u8) -> bool {
+    format == CLUSTER_FORMAT && (APPLIED_FORMAT_MIN..format).contains(&found)
 }
 
 /// A release number, without any pre-release suffix.

@@ -5,7 +5,7 @@ use super::{Archive, ArchiveEnd, corrupt, io_error};
 use crate::apply::AppliedPosition;
 use crate::log::{ReadBatch, ReadError, ReadFrame};
 use crate::types::{Entry, Payload};
-use forge_event::codec::decode_as;
+use forge_event::codec::decode_up_to;
 use forge_event::{Digest, EventIndex, Head};
 use futures::stream::BoxStream;
 use futures::{StreamExt, stream};
@@ -198,19 +198,9 @@ impl Archive {
         }
     }
 
-    /// Decodes the events of a batch, which must have the cluster format `format`.
-    pub(crate) fn decode(&self, read: ReadFrame, format: u8) -> Result<ReadBatch, ReadError> {
-        let ReadFrame { header, frame, head } = read;
-        let version = header.version;
-        if version.format != format {
-            let format_end =
-                self.all_handovers().into_iter().find(|handover| handover.version.format == version.format);
-            return Err(ReadError::OtherFormat {
-                last: format_end.map_or(EventIndex(head.events), |format_end| format_end.last()),
-                version,
-            });
-        }
-        let (batch, spans, _) = decode_as(format, &frame).map_err(|_| corrupt(format!("batch {}", head.batches)))?;
+    /// Decodes the events of a batch as those of the cluster format `format`, which may be later than its own.
+    pub(crate) fn decode(ReadFrame { frame, head, .. }: ReadFrame, format: u8) -> Result<ReadBatch, ReadError> {
+        let (batch, spans, _) = decode_up_to(format, &frame).map_err(|_| corrupt(format!("batch {}", head.batches)))?;
         Ok(ReadBatch { batch, frame, spans, head })
     }
 

@@ -205,9 +205,8 @@ impl Log for RaftLog {
     }
 
     fn read(&self, from: EventIndex) -> BoxStream<'static, Result<ReadBatch, ReadError>> {
-        let archive = self.core.archive.clone();
         let format = self.core.machine.format();
-        let batches = self.read_frames(from).map(move |read| archive.decode(read?, format));
+        let batches = self.read_frames(from).map(move |read| crate::archive::Archive::decode(read?, format));
         // The stream ends after its first error.
         let until_error = batches.scan(false, |has_failed, read| {
             let is_over = std::mem::replace(has_failed, read.is_err());

@@ -1,5 +1,6 @@
 //! The Raft-based implementation of [`Log`](crate::Log).
 
+mod catch_up;
 mod handle;
 mod handover;
 mod members;
@@ -9,6 +10,7 @@ mod replicas;
 mod roles;
 mod timers;
 
+pub use catch_up::{CatchUp, catch_up};
 pub use recover::make_sole_voter;
 pub(crate) use roles::Metrics;
 

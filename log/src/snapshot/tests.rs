@@ -88,13 +88,13 @@ fn end_of_a_section_is_withheld_if_its_chunks_were_reordered() {
 }
 
 #[test]
-fn only_the_same_and_the_next_format_can_read_a_snapshot() {
+fn only_the_same_and_later_formats_can_read_a_snapshot() {
     let mut bytes = Vec::new();
     SnapshotWriter::new(&mut bytes, BUILD, Head::default()).expect("write");
     let reader = SnapshotReader::open(bytes.as_slice()).expect("open");
-    assert_eq!([6, 7, 8, 9].map(|format| reader.check_readable(format).is_ok()), [false, true, true, false]);
-    let error = reader.check_readable(9).expect_err("the format is too old");
-    assert!(error.to_string().ends_with("(cluster format 9); use 1.2.3"), "{error}");
+    assert_eq!([6, 7, 8, 9].map(|format| reader.check_readable(format).is_ok()), [false, true, true, true]);
+    let error = reader.check_readable(6).expect_err("the format is too new");
+    assert!(error.to_string().ends_with("(cluster format 6); use 1.2.3"), "{error}");
 }
 
 #[test]

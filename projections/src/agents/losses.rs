@@ -50,6 +50,13 @@ pub struct Losses {
 impl_root!(Losses { recent; missing_count, pause });
 
 impl Losses {
+    /// Treats a pause as if an agent had been connected since it began.
+    pub(crate) fn note_reachable(&mut self) {
+        if let Some(pause) = &mut self.pause {
+            pause.first_return.get_or_insert(pause.started);
+        }
+    }
+
     /// Returns how many of the recently lost agents had work.
     pub fn missing_count(&self) -> u64 {
         self.missing_count

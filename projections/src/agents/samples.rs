@@ -22,6 +22,7 @@ pub(crate) struct Sample {
     /// Whether this description is only a guess from the pool's settings, rather than what a real agent has offered.
     pub is_assumed: bool,
     /// When the agent connected.
+    #[serde(default)]
     pub taken_at: Elapsed,
 }
 

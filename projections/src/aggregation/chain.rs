@@ -326,6 +326,18 @@ impl ResultChains {
         }
     }
 
+    /// Keeps a job's unsigned results from being merged once they are signed. They are still paid for, like the answers
+    /// to spot checks that have been closed.
+    pub(crate) fn disregard(&mut self, job: JobId) {
+        for agent in Vec::from_iter(self.deadlines().map(|(_, agent)| agent)) {
+            let is_due = |result: &UnsignedResult| result.lease.job == job && result.outcome == Outcome::Accepted;
+            if self[agent].unsigned.iter().any(is_due) {
+                let results = self.chain_mut(agent).unsigned.iter_mut().filter(|result| is_due(result));
+                results.for_each(|result| result.outcome = Outcome::AcceptedSpotCheck);
+            }
+        }
+    }
+
     /// Voids an accepted result, and returns the event that received it.
     pub(crate) fn void(&mut self, agent: AgentId, position: u64) -> EventIndex {
         let result = self.chain_mut(agent).result_mut(position);

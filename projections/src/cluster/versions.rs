@@ -36,11 +36,21 @@ pub struct Versions {
     previous: Option<PreviousFormat>,
     #[serde(default)]
     before_books: Option<PreviousFormat>,
+    /// Whether a later release has applied this format's last batches.
+    #[serde(default)]
+    is_rebuilt: bool,
 }
 
 impl Default for Versions {
     fn default() -> Versions {
-        Versions { format: CLUSTER_FORMAT, release: String::new(), barrier: None, previous: None, before_books: None }
+        Versions {
+            format: CLUSTER_FORMAT,
+            release: String::new(),
+            barrier: None,
+            previous: None,
+            before_books: None,
+            is_rebuilt: false,
+        }
     }
 }
 
@@ -71,6 +81,20 @@ impl Versions {
         self.before_books.as_ref()
     }
 
+    /// Returns whether this is the last state of its format, and a later release has applied the last batches.
+    pub fn is_rebuilt(&self) -> bool {
+        self.is_rebuilt
+    }
+
+    pub(crate) fn mark_rebuilt(&mut self) {
+        self.is_rebuilt = true;
+    }
+
+    /// Gives an empty state the format of the log's first batch.
+    pub(crate) fn begin_with(&mut self, format: u8) {
+        self.format = format;
+    }
+
     /// Returns the first event of the current format.
     pub fn first_event(&self) -> EventIndex {
         EventIndex(self.previous().map_or(0, |previous| previous.last.0) + 1)
@@ -98,10 +122,12 @@ impl Versions {
     /// Moves on to a later format. The current one ends with event `last`, whose time is `at`.
     pub(crate) fn advance(&mut self, format: u8, last: EventIndex, at: Timestamp) {
         let ended = PreviousFormat { format: self.format, release: self.release.clone(), last, at };
-        let without_books = self.previous.iter().chain([&ended]).find(|earlier| earlier.format == FORMAT_WITHOUT_BOOKS);
+        let without_books =
+            self.previous.iter().chain([&ended]).rfind(|earlier| earlier.format <= FORMAT_WITHOUT_BOOKS);
         self.before_books = without_books.cloned().or(self.before_books.take());
         self.previous = Some(ended);
         self.format = format;
+        self.is_rebuilt = false;
         self.lift_barrier();
     }
 }

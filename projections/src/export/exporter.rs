@@ -8,7 +8,7 @@ use crate::adapter::Adapters;
 use crate::rules::{Incompatible, RecordedBatch};
 use crate::world::World;
 use alloc::vec::Vec;
-use forge_event::{Digest, EventIndex};
+use forge_event::{Digest, EventBatch, EventIndex};
 use serde::Serialize;
 
 /// The final line of an export of the log. An export that lacks this line has been truncated.
@@ -57,24 +57,23 @@ impl Exporter {
         // The closure runs after each event has been applied, and sees the state at that point.
         world.fold_observed(recorded, adapters, |index, by, event, metadata, world| {
             if range.contains(&index) {
-                let rendered = render(EventPlace::of(index, batch), by, event, Some(metadata), world);
-                events.push(Exported { chain: Some((batch.expected.digest, recorded.head.digest)), ..rendered });
+                events.push(render(EventPlace::of(index, batch), by, event, Some(metadata), world));
             }
         })?;
-        let Some(last) = events.last_mut() else { return Ok(()) };
-        // Only the last event of a batch carries the head of the hash chain.
-        if last.place.index == batch.last_event() {
-            last.head = Some(recorded.head.digest);
-        }
-        // The remaining updates keep the totals that the trailer reports.
-        let first = events[0].place.index;
-        let last = events[events.len() - 1].place.index;
-        let first_of_export = self.seen.map_or(first, |(earlier, _)| earlier);
-        self.seen = Some((first_of_export, last));
-        self.head = recorded.head.digest;
-        self.batches += 1;
-        self.ready.append(&mut events);
+        self.add(batch, recorded.head.digest, events);
         Ok(())
+    }
+
+    /// Collects those of a batch's rendered `events` that are within the exported range. `head` is the log's hash after
+    /// the batch.
+    pub fn add(&mut self, batch: &EventBatch, head: Digest, mut events: Vec<Exported>) {
+        events.retain(|event| (self.first..=self.last).contains(&event.place.index));
+        let (Some(first), Some(last)) = (events.first(), events.last()) else { return };
+        // The trailer reports these totals.
+        self.seen = Some((self.seen.map_or(first.place.index, |(earlier, _)| earlier), last.place.index));
+        self.head = head;
+        self.batches += 1;
+        self.ready.extend(events.into_iter().map(|event| event.in_chain(batch, head)));
     }
 
     /// Returns the events collected since the last call.

@@ -3,8 +3,10 @@
 //! An exported event includes derived fields that the log does not store: causes, per-project sequence numbers and
 //! ledger entries. They are computed when the event is applied, so events are rendered while a [`World`] folds.
 
+mod chronicle;
 mod exporter;
 
+pub use chronicle::Chronicle;
 pub use exporter::{Exporter, Trailer};
 pub use forge_contract::export::{EventData, EventPlace, Exported};
 

@@ -134,7 +134,7 @@ impl Jobs {
     }
 
     /// Records which program a job runs, if it has tasks.
-    fn identify_program(&mut self, id: JobId, adapter: &dyn Adapter) {
+    pub(crate) fn identify_program(&mut self, id: JobId, adapter: &dyn Adapter) {
         if let Some(adapter) = adapter.tasks() {
             let job = self.job_mut(id);
             job.tasks_mut().program = Some(adapter.program(&job.submitted.spec));
@@ -145,7 +145,8 @@ impl Jobs {
     /// Nothing is scheduled while the job only has to wait for its dependencies.
     fn index_first_effect(&mut self, id: JobId) {
         let job = &self[id];
-        self.effects.set_member((job.project(), id), job.needs_listing || job.awaited.is_empty());
+        let is_due = (job.needs_listing || job.awaited.is_empty()) && !self.outdated.contains(&id);
+        self.effects.set_member((job.project(), id), is_due);
     }
 
     /// Records that the leader has read the job's manifest of input files ([`forge_event::EffectId::List`]), and
@@ -447,6 +448,46 @@ impl Jobs {
         });
     }
 
+    /// Discards all stages of a job whose kind an upgrade has changed, and lists the job as outdated.
+    pub(crate) fn discard_all_stages(&mut self, id: JobId) {
+        self.end_effect(id);
+        self.set_unfunded(id, false);
+        self.outdated.insert(id);
+        self.update(id, |job| {
+            if let Execution::BuiltIn { builds, .. } = &mut job.execution {
+                *builds = Arc::default();
+            }
+            let Some(funding) = &mut job.funding else {
+                // No shard has been assigned, so the new plan can use the same numbers.
+                (job.stages, job.shard_count) = (Vec::new(), 0);
+                return;
+            };
+            funding.amount = Credits(0);
+            for stage in &mut job.stages {
+                (stage.discarded, stage.last, stage.accumulator_bytes) = (true, false, 0);
+            }
+            // The shards of discarded stages count as done.
+            (job.accepted_count, job.folded_count) = (job.shard_count, job.shard_count);
+            (job.started_count, job.accumulator_bytes) = (0, 0);
+            if matches!(job.state, JobState::Verifying | JobState::Reducing) {
+                job.state = JobState::Running;
+            }
+        });
+    }
+
+    /// Returns the oldest job that an upgrade has stopped, and that has yet to be planned again.
+    pub(crate) fn first_outdated(&self) -> Option<JobId> {
+        self.outdated.first().copied()
+    }
+
+    /// Gives an outdated job this release's version of its kind and of its spec, and schedules its planning.
+    pub(crate) fn replan(&mut self, id: JobId, adapter_version: u16, spec: Vec<u8>) {
+        let submitted = Arc::make_mut(&mut self.job_mut(id).submitted);
+        (submitted.adapter_version, submitted.spec) = (adapter_version, spec);
+        self.outdated.remove(&id);
+        self.index_first_effect(id);
+    }
+
     pub(crate) fn set_result(&mut self, e: &JobReduced, unchecked_agents: Arc<[AgentId]>, reduced: EventIndex) {
         self.end_effect(e.job);
         let [document, summary] = [&e.document, &e.summary].map(|bytes| bytes.as_deref().map(Into::into));
@@ -461,6 +502,7 @@ impl Jobs {
         self.set_unfunded(id, false);
         self.set_deadline_indexed(id, false);
         self.with_failed_tasks.remove(&id);
+        self.outdated.remove(&id);
         self.resolve_dependencies(id, state, now);
         // The job records the head of the log after this batch, which is known only once the batch is complete.
         self.pending_work.ended.push(id);
@@ -514,5 +556,16 @@ impl Jobs {
     /// [`World::reinstate`](crate::World::reinstate).
     pub(crate) fn reinstate(&mut self, id: JobId, job: Job) {
         self.jobs.insert(id, job);
+    }
+
+    /// Changes a job's record and nothing else, if there is such a job. This is only for a
+    /// [`Chronicle`](crate::export::Chronicle), whose state is never folded.
+    pub(crate) fn sketch(&mut self, id: JobId, change: impl FnMut(&mut Job)) {
+        self.jobs.get_mut(&id).into_iter().for_each(change);
+    }
+
+    /// Like [`Jobs::sketch`], but removes the record.
+    pub(crate) fn forget_sketch(&mut self, id: JobId) {
+        self.jobs.remove(&id);
     }
 }

@@ -146,7 +146,7 @@ pub struct Job {
     pub failed_attempt_count: u64,
 
     /// Moving median of the time from assignment to acceptance, in sixteenths of a millisecond.
-    pub(super) turnaround_16ms: u64,
+    pub(crate) turnaround_16ms: u64,
     /// Results that failed validation, plus spot checks in which agents disagreed.
     pub wrong_result_count: u64,
     pub error: Option<Failure>,
@@ -444,8 +444,9 @@ impl Job {
     /// done.
     pub(crate) fn is_unpinned(&self) -> bool {
         matches!(self.execution, Execution::BuiltIn { is_reproducible: false, .. })
-            && self.stages.len() == 1
-            && self.accepted_count + self.in_flight_count == 0
+            && self.stages.iter().position(|stage| !stage.discarded).is_some_and(|first| first + 1 == self.stages.len())
+            // The shards of discarded stages count as accepted.
+            && self.accepted_count + self.in_flight_count == u64::from(self.current_stage().1.shards.first)
     }
 
     /// Returns how long a task may run. Returns `None` for a shard of a built-in kind, or one that has not been
@@ -518,16 +519,21 @@ impl Job {
             || adapter.shard_uploads(stage.spec(&self.submitted), &stage.plan_body, 0).blobs > 0
     }
 
-    /// Returns the adapter of an unfinished job: the code that plans, checks and aggregates its kind of job.
+    /// Returns the adapter of an unfinished job: the code that plans, checks and aggregates its kind of job. It is
+    /// newer than the job's own version until an upgrade has had the job planned again.
     ///
     /// # Panics
-    /// If this build lacks the adapter. [`World::check_unfinished_jobs`](crate::World::check_unfinished_jobs) and
+    /// If this build lacks the kind. [`World::check_unfinished_jobs`](crate::World::check_unfinished_jobs) and
     /// [`World::fold`](crate::World::fold) rule that out for unfinished jobs, but a finished job may outlive its
     /// adapter.
     pub(crate) fn adapter<'a>(&self, adapters: &'a dyn Adapters) -> &'a dyn Adapter {
-        adapters
-            .adapter(&self.submitted.kind, self.submitted.adapter_version)
-            .expect("every unfinished job has an adapter")
+        Job::adapter_of(&self.submitted, adapters)
+    }
+
+    /// Like [`Job::adapter`], for a job that is being submitted.
+    pub(crate) fn adapter_of<'a>(e: &JobSubmitted, adapters: &'a dyn Adapters) -> &'a dyn Adapter {
+        let adapter = adapters.adapter(&e.kind, e.adapter_version).or_else(|| adapters.newest(&e.kind));
+        adapter.expect("every unfinished job has an adapter")
     }
 
     /// Returns a stage of an unfinished job together with the job's spec and the code that aggregates the stage's

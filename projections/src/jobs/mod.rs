@@ -107,12 +107,15 @@ pub struct Jobs {
     retire_after: Option<DurationMs>,
     /// The highest ID of any job that has been moved from memory to disk.
     retired_max: Option<JobId>,
+    /// The unfinished jobs that an upgrade has stopped, and that have yet to be planned again.
+    #[serde(default)]
+    outdated: CowSet<JobId>,
     #[serde(skip)]
     pending_work: PendingWork,
 }
 
 impl_root!(Jobs { jobs, by_project, loads, effects, unfunded, capped, fundable, awaiting_midnight, deadlines, deadline_dates,
-    dependencies, settled, with_failed_tasks; row_count, retire_after, retired_max } except pending_work);
+    dependencies, settled, with_failed_tasks, outdated; row_count, retire_after, retired_max } except pending_work);
 
 impl Index<JobId> for Jobs {
     type Output = Job;

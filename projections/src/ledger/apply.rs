@@ -321,6 +321,15 @@ impl Ledger {
         Some(cost_of_valid_stages.price)
     }
 
+    /// Drops the cost records of all of a job's stages, and credits what it has paid towards the stages that replace
+    /// them.
+    pub(crate) fn discard_all_stages(&mut self, id: JobId, job: &Job) {
+        self.remove_job(id);
+        if job.funding.is_some() {
+            self.prepaid.insert(id, Credits(job.charged));
+        }
+    }
+
     pub(crate) fn remove_job(&mut self, id: JobId) {
         self.shard_costs.take_of(id);
         self.costs_so_far.take_of(id);

@@ -107,6 +107,7 @@ pub(crate) struct Holdback {
     expiries: CowSet<(Elapsed, AgentId)>,
     /// The earnings that await an operator's review, by agent and project. While a review is open, `tranches` has none
     /// of that agent's earnings from that project.
+    #[serde(default)]
     reviews: CowMap<(AgentId, ProjectId), Review>,
 }
 

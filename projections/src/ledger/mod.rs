@@ -53,6 +53,7 @@ mod apply;
 mod books;
 mod cpu_usage;
 mod holdback;
+mod payments;
 mod unpaid;
 
 pub use account::{Account, Entry};
@@ -61,6 +62,7 @@ pub use cpu_usage::CpuUsage;
 pub use forge_contract::ledger::Price;
 pub(crate) use holdback::HoldingTerms;
 pub use holdback::Review;
+pub use payments::Payments;
 pub(crate) use unpaid::{Refund, UnpaidResults};
 
 use crate::adapter::ShardCosts;

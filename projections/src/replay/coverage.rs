@@ -4,7 +4,7 @@ use crate::rules::RULES_VERSION;
 use alloc::format;
 use alloc::string::String;
 use forge_event::codec::BatchHeader;
-use forge_event::{Release, RulesVersion, Version};
+use forge_event::{Digest, Event, EventBatch, Release, RulesVersion, Timestamp, Version};
 use serde::{Serialize, Serializer};
 
 /// How thoroughly a build checks a batch.
@@ -16,8 +16,7 @@ pub enum Check {
     /// The batch was written under another version of the rules, so its events were applied as recorded, without
     /// deriving its decisions again.
     Folded,
-    /// The batch is in another version of the log format, which this build cannot decode, so only its place in the hash
-    /// chain was checked.
+    /// The batch has a cluster format that this build cannot apply, so only its place in the hash chain was checked.
     Hashed,
 }
 
@@ -34,7 +33,8 @@ impl Check {
             return Ok(Check::Derived);
         }
         if batch.version.release != build.release {
-            return Ok(if has_format { Check::Folded } else { Check::Hashed });
+            let can_apply = has_format || forge_event::applies_format(build.format, batch.version.format);
+            return Ok(if can_apply { Check::Folded } else { Check::Hashed });
         }
         Err(format!(
             "the batch claims release {} with rules version {}, but this is release {build} with rules version {}; \
@@ -57,6 +57,9 @@ pub struct CheckedRange {
     #[serde(serialize_with = "as_text")]
     pub release: Release,
     pub check: Check,
+    /// The log's hash after the range.
+    #[serde(skip)]
+    pub head: Digest,
 }
 
 impl CheckedRange {
@@ -70,6 +73,7 @@ impl CheckedRange {
             rules_version: batch.rules_version,
             release: batch.version.release,
             check,
+            head: batch.expected.digest,
         }
     }
 
@@ -94,6 +98,33 @@ pub struct CheckedUpgrade {
     pub snapshot_compared: bool,
     /// Whether the new format's batches were replayed from an import of the snapshot.
     pub import_repeated: bool,
+}
+
+/// A point at which the cluster was restored from a backup, or recovered from one node. Any events that had followed are
+/// lost, and the log skips the indices that they may have had.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Debug)]
+pub struct Restore {
+    /// The `cluster.recovered` event.
+    pub index: u64,
+    pub at: Timestamp,
+    /// The number of skipped indices.
+    pub skipped: u64,
+    /// The first index after them.
+    pub resumed_index: u64,
+}
+
+impl Restore {
+    /// Returns the restore that a batch records, if any.
+    pub(super) fn of(batch: &EventBatch) -> Option<Restore> {
+        let Event::ClusterRecovered(e) = &batch.facts.first()?.event else { return None };
+        let last = batch.last().0;
+        Some(Restore {
+            index: batch.first().0,
+            at: e.wall,
+            skipped: last - batch.last_event().0,
+            resumed_index: last + 1,
+        })
+    }
 }
 
 fn as_text<S: Serializer>(release: &Release, serializer: S) -> Result<S::Ok, S::Error> {

@@ -12,6 +12,6 @@ mod recheck;
 mod report;
 mod verifier;
 
-pub use coverage::{Check, CheckedRange, CheckedUpgrade};
+pub use coverage::{Check, CheckedRange, CheckedUpgrade, Restore};
 pub use report::{Fault, FaultCode, Report};
 pub use verifier::{Options, SignatureCheck, Snapshot, Source, Verifier, verify};

@@ -1,6 +1,6 @@
 //! The outcome of a replay, and its JSON form for `forge audit verify` and `forge audit verify --results`.
 
-use super::coverage::{Check, CheckedRange, CheckedUpgrade};
+use super::coverage::{Check, CheckedRange, CheckedUpgrade, Restore};
 use crate::world::World;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::{String, ToString};
@@ -77,6 +77,7 @@ pub struct Report {
     /// The valid batches, in order, and how each was checked.
     pub ranges: Vec<CheckedRange>,
     pub upgrades: Vec<CheckedUpgrade>,
+    pub restores: Vec<Restore>,
     /// The log's position and digest before the first replayed batch. Unless that is the very beginning of the log, the
     /// state at that point came from a snapshot.
     pub start: Head,
@@ -124,6 +125,12 @@ impl Report {
     /// start of the log, or if the snapshot that it began from has been confirmed by a `state.rooted` event by then.
     pub fn is_state_proven_at(&self, index: EventIndex) -> bool {
         self.start.events == 0 || self.first_rooted.is_some_and(|rooted| rooted <= index)
+    }
+
+    /// Returns how many events follow the event `index`, which ends a batch. Skipped indices do not count.
+    pub fn event_count_after(&self, index: EventIndex) -> u64 {
+        let skipped = self.restores.iter().filter(|restore| restore.index > index.0).map(|restore| restore.skipped);
+        self.head.events - index.0 - skipped.sum::<u64>()
     }
 
     /// Returns the releases that have to verify the batches that this build could not derive again.
@@ -181,6 +188,7 @@ impl Report {
             results_unsigned: self.unsigned_results,
             ranges: &self.ranges,
             upgrades: &self.upgrades,
+            restores: &self.restores,
         });
         let status = match self.fault {
             Some(_) => Status::Invalid,
@@ -234,6 +242,7 @@ struct Verified<'r> {
     results_unsigned: u64,
     ranges: &'r [CheckedRange],
     upgrades: &'r [CheckedUpgrade],
+    restores: &'r [Restore],
 }
 
 #[derive(Serialize)]

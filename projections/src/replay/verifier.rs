@@ -25,13 +25,14 @@
 //! | The batch has | Check |
 //! |---|---|
 //! | this format and rules version | `Derived`: the full check described above |
-//! | this format, but other rules | `Folded`: the events are applied as recorded |
+//! | this format but other rules, or an earlier format from 4 on | `Folded`: the events are applied as recorded |
 //! | another format | `Hashed`: only the hash chain is checked |
 //!
 //! The last two are not faults, and the [`Report`] lists which release has to verify those batches. If a batch names
 //! this very release with other rules or another format, that is a fault, because no other build would reject it. The
-//! format may only rise by one, and only at the start of a file that has a snapshot. If the new format is this build's,
-//! the verifier imports the snapshot as the hub did.
+//! format may only rise, and only at the start of a file that has a snapshot. If the new format is this build's, the
+//! verifier imports the snapshot as the hub did. It is for an earlier format's release to confirm that format's
+//! snapshots, except for one that was rebuilt after a crash. The verifier repeats that rebuilding.
 //!
 //! # Several files
 //!
@@ -48,17 +49,17 @@
 //! * A forged batch can make the rules panic, as a `state.rooted` event with other digests does. A caller that replays
 //!   untrusted files must catch the panic and call [`Verifier::record_panic`].
 
-use super::coverage::{Check, CheckedRange, CheckedUpgrade};
+use super::coverage::{Check, CheckedRange, CheckedUpgrade, Restore};
 use super::difference;
 use super::recheck::{Rechecker, UnsignedResults};
 use super::report::{Fault, FaultCode, Report};
 use crate::adapter::Adapters;
-use crate::export::{Exported, Exporter};
+use crate::export::{Chronicle, Exported, Exporter};
 use crate::rules::{Agenda, Incompatible, RecordedBatch, check_compatible};
 use crate::world::{RetiredChange, World};
 use alloc::string::{String, ToString};
 use forge_event::archive::{ArchiveError, Cursor, Header, OpaqueBatch};
-use forge_event::codec::{DecodeError, EventSpans, decode_as};
+use forge_event::codec::{DecodeError, EventSpans, decode_as, decode_up_to};
 use forge_event::{Digest, Event, EventBatch, EventIndex, Head, Version};
 
 /// Verifies an Ed25519 signature, given the public key, the message and the signature.
@@ -86,6 +87,11 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
+    /// Returns whether a later release has rebuilt the state, after a crash.
+    fn is_rebuilt(&self) -> bool {
+        self.state.as_ref().is_ok_and(|world| world.cluster.versions().is_rebuilt())
+    }
+
     /// Returns the snapshot's state, if it could be decoded and matches the header.
     fn world(&self) -> Result<World, BatchFault> {
         let world = self.state.clone().map_err(|reason| snapshot_fault(&reason))?;
@@ -142,6 +148,8 @@ struct Export<'a> {
     /// A second copy of the state, from which events are rendered. A batch is applied to it only after the batch has
     /// passed verification.
     world: World,
+    /// Renders the events of formats that cannot be applied.
+    chronicle: Chronicle,
 }
 
 /// A fault found in a batch: its code, the faulty event (`None` for the batch's first event), and a message.
@@ -201,6 +209,11 @@ impl<'a> Verifier<'a> {
         self.build.format
     }
 
+    /// Returns whether this verifier keeps a state for the batches of a format.
+    fn applies(&self, format: u8) -> bool {
+        format == self.build.format || forge_event::applies_format(self.build.format, format)
+    }
+
     /// Makes the report keep the result digests of finished jobs that leave the state during the replay, for
     /// [`Report::replay_json`]. This takes memory for each such job.
     pub fn keep_results(&mut self) {
@@ -210,7 +223,7 @@ impl<'a> Verifier<'a> {
     /// Passes each event that this build can decode to `write`, once its batch has been checked. That takes a second
     /// copy of the state.
     pub fn export_to(&mut self, exporter: &'a mut Exporter, write: &'a mut dyn FnMut(Exported)) {
-        self.export = Some(Export { exporter, write, world: World::default() });
+        self.export = Some(Export { exporter, write, world: World::default(), chronicle: Chronicle::default() });
     }
 
     /// Replays the next file, and returns whether another could follow: there is no fault, and `until` is still ahead.
@@ -277,8 +290,8 @@ impl<'a> Verifier<'a> {
 
     /// Starts the replay at the first file's snapshot.
     ///
-    /// `cluster` is the cluster's ID according to the file's header. The snapshot's state is loaded only if it has this
-    /// build's format.
+    /// `cluster` is the cluster's ID according to the file's header. The snapshot's state is loaded only if this build
+    /// can apply its format.
     fn start_from(&mut self, snapshot: &Snapshot, cluster: Digest) -> Result<(), BatchFault> {
         if snapshot.head.events == 0 || snapshot.head.batches == 0 {
             return Err(snapshot_fault(
@@ -290,22 +303,35 @@ impl<'a> Verifier<'a> {
         self.report.start = snapshot.head;
         self.report.head = snapshot.head;
         self.report.cluster = cluster;
-        if snapshot.format == self.build.format {
+        if self.applies(snapshot.format) {
             self.report.world = snapshot.world()?;
             self.report.last_at = self.report.world.at;
+        } else if let (Some(export), Ok(world)) = (&mut self.export, &snapshot.state) {
+            export.chronicle = Chronicle::after(world.clone());
         }
         Ok(())
     }
 
-    /// Checks that a snapshot belongs at this point of the log and, if it has this build's format, has the right state.
-    fn compare_snapshot(&self, snapshot: &Snapshot) -> Result<(), BatchFault> {
+    /// Checks that a snapshot belongs at this point of the log and, if this release has written it, has the right state.
+    /// Another release's snapshot is taken over as it is.
+    fn compare_snapshot(&mut self, snapshot: &Snapshot) -> Result<(), BatchFault> {
         if snapshot.head != self.report.head || Some(snapshot.format) != self.format {
             return Err(snapshot_fault(
                 "the file's snapshot does not have the log position, digest and format of the batch before it",
             ));
         }
+        if !self.applies(snapshot.format) {
+            return Ok(());
+        }
+        let stated = snapshot.world()?;
+        if snapshot.is_rebuilt() {
+            self.report.world.mark_rebuilt();
+        } else if snapshot.format != self.build.format {
+            self.report.world = stated;
+            return Ok(());
+        }
         let identity = |world: &World| (world.state_digest(), world.at, world.genesis);
-        if snapshot.format == self.build.format && identity(&snapshot.world()?) != identity(&self.report.world) {
+        if identity(&stated) != identity(&self.report.world) {
             return Err(snapshot_fault("the file's snapshot differs from the replayed state"));
         }
         Ok(())
@@ -387,10 +413,11 @@ impl<'a> Verifier<'a> {
         {
             self.check_upgrade(previous, format, snapshot)?;
         }
-        // This build cannot decode a batch of another format. The reader has already checked its place in the hash
-        // chain.
+        // The reader has already checked the batch's place in the hash chain.
         if check != Check::Hashed {
             self.replay(step, check)?;
+        } else if format < self.build.format {
+            self.read(step)?;
         }
         self.advance(step, check)
     }
@@ -416,13 +443,14 @@ impl<'a> Verifier<'a> {
             return Err((FaultCode::Upgrade, None, detail));
         };
         let import_repeated = format == self.build.format;
-        if import_repeated {
+        if self.applies(format) {
             // The batch that follows records the digests that this import has to arrive at.
             self.report.world = snapshot.world()?;
             self.report.world.import(format).map_err(|error| incompatible(&error))?;
         }
         // `replay_archive` has compared the snapshot with the replayed state if this build has replayed the old format.
-        let snapshot_compared = previous == self.build.format && !self.report.ranges.is_empty();
+        let is_ours = previous == self.build.format || self.applies(previous) && snapshot.is_rebuilt();
+        let snapshot_compared = is_ours && !self.report.ranges.is_empty();
         let last_index = snapshot.head.events;
         self.report.upgrades.push(CheckedUpgrade { last_index, format, snapshot_compared, import_repeated });
         Ok(())
@@ -443,7 +471,12 @@ impl<'a> Verifier<'a> {
                 ),
             ));
         }
-        report.ranges.push(CheckedRange { last_index: step.head.events, batches: range.batches + 1, ..range });
+        report.ranges.push(CheckedRange {
+            last_index: step.head.events,
+            head: step.head.digest,
+            batches: range.batches + 1,
+            ..range
+        });
         // A cluster is identified by the digest of its first batch.
         if report.head.batches == 0 {
             report.cluster = Digest::of(step.frame);
@@ -461,9 +494,23 @@ impl<'a> Verifier<'a> {
         Ok(())
     }
 
-    /// Applies a batch of this build's format to the state.
+    /// Reads a batch of an earlier format that cannot be applied.
+    fn read(&mut self, step: &OpaqueBatch<'_>) -> Result<(), BatchFault> {
+        let (batch, ..) =
+            decode_up_to(self.build.format, step.frame).map_err(ArchiveError::Frame).map_err(unreadable)?;
+        self.report.restores.extend(Restore::of(&batch));
+        if let Some(Export { exporter, write, chronicle, .. }) = &mut self.export {
+            let mut events = alloc::vec::Vec::new();
+            chronicle.read(&batch, |event| events.push(event));
+            exporter.add(&batch, step.head.digest, events);
+            exporter.take().into_iter().for_each(write);
+        }
+        Ok(())
+    }
+
+    /// Applies a batch to the state.
     fn replay(&mut self, step: &OpaqueBatch<'_>, check: Check) -> Result<(), BatchFault> {
-        let decoded = decode_as(self.build.format, step.frame);
+        let decoded = decode_as(step.header.version.format, step.frame);
         let (batch, spans, _) = decoded.map_err(ArchiveError::Frame).map_err(unreadable)?;
         if batch.elapsed < self.report.world.elapsed() {
             return Err((
@@ -472,8 +519,11 @@ impl<'a> Verifier<'a> {
                 "the elapsed time goes backwards from the previous batch to this one".into(),
             ));
         }
-        // The verifier's state has skipped ahead if it was loaded from a snapshot.
-        if let Some(export) = self.export.as_mut().filter(|export| export.world.head != batch.expected) {
+        // The verifier's state has skipped ahead if it was loaded from a snapshot, or converted.
+        let position = |world: &World| (world.head, world.cluster.versions().format());
+        if let Some(export) =
+            self.export.as_mut().filter(|export| position(&export.world) != position(&self.report.world))
+        {
             export.world = self.report.world.clone();
         }
         let recorded = RecordedBatch { batch: &batch, frame: step.frame, head: step.head, spans: Some(&spans) };
@@ -482,13 +532,14 @@ impl<'a> Verifier<'a> {
         } else {
             self.report.world.fold(recorded, self.adapters).map_err(|error| incompatible(&error))?;
         }
-        if let Some(Export { exporter, write, world }) = &mut self.export {
+        if let Some(Export { exporter, write, world, .. }) = &mut self.export {
             exporter.fold(world, recorded, self.adapters).map_err(|error| incompatible(&error))?;
             exporter.take().into_iter().for_each(write);
         }
+        self.report.restores.extend(Restore::of(&batch));
         // A `state.rooted` event has the digests of the state, so the first one confirms the snapshot that the replay
         // started from.
-        if self.report.first_rooted.is_none() {
+        if self.report.first_rooted.is_none() && !self.report.world.has_earlier_format() {
             let rooted = batch.events().find(|(_, event)| matches!(event, Event::StateRooted(_)));
             self.report.first_rooted = rooted.map(|(index, _)| index);
         }

@@ -39,8 +39,9 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
             world.cluster.apply(event, now);
         }
         Event::LogPruned(_) | Event::ClockRead(_) | Event::UpgradeStarted(_) => world.cluster.apply(event, now),
-        // `World::import` has already made the changes, and this event only records them.
-        Event::ClusterUpgraded(_) => {}
+        Event::ClusterUpgraded(e) => super::upgrades::upgraded(world, e, adapters),
+        Event::JobReplanned(e) => super::upgrades::replanning::replanned(world, e, adapters),
+        Event::FailuresConfirmed(_) | Event::DisputeEnded(_) => panic!("events of format 2 cannot be applied"),
         Event::LeasesPaused(_) => outages::paused(world),
         Event::LeasesResumed(_) => outages::resumed(world),
         Event::StorageChanged(e) => outages::storage_changed(world, e),
@@ -59,7 +60,10 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         }
         Event::RulesFaulted(e) => super::faults::faulted(world, e),
         Event::StateRooted(e) => {
-            super::faults::assert_same_state(world, e);
+            // An earlier format's digests cover a state with other fields.
+            if !world.has_earlier_format() {
+                super::faults::assert_same_state(world, e);
+            }
             world.cluster.apply(event, now);
         }
 

@@ -59,6 +59,7 @@ fn respond_to_facts(d: &mut Decider<'_>) {
     jobs::decide::successes(d);
     jobs::decide::cancellations(d);
     jobs::decide::failures(d);
+    super::upgrades::replanning::replan(d);
 }
 
 /// Ends the jobs, tasks and leases that have timed out or are no longer needed.

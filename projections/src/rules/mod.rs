@@ -87,20 +87,26 @@ use forge_event::{
 ///
 /// A replay derives each decision again and compares it byte for byte. So raise this with any change to `admit` or
 /// `decide`. Folding ignores it: a change to `apply` or to the state needs a new cluster format.
-pub const RULES_VERSION: RulesVersion = RulesVersion(46);
+pub const RULES_VERSION: RulesVersion = RulesVersion(47);
 
-fn require_adapter(job: JobId, e: &JobSubmitted, adapters: &dyn Adapters) -> Result<(), Incompatible> {
-    let missing = || Incompatible::Adapter { job, kind: e.kind.clone(), version: e.adapter_version };
-    adapters.adapter(&e.kind, e.adapter_version).map(drop).ok_or_else(missing)
+/// Checks that this build has a job's version of its kind. Before an upgrade is complete, a later version will do.
+fn require_adapter(world: &World, job: JobId, e: &JobSubmitted, adapters: &dyn Adapters) -> Result<(), Incompatible> {
+    let is_upgrading =
+        world.has_earlier_format() || world.is_import_unrecorded() || world.jobs.first_outdated().is_some();
+    let has_later = || adapters.newest(&e.kind).is_some_and(|adapter| adapter.version() > e.adapter_version);
+    if adapters.adapter(&e.kind, e.adapter_version).is_some() || is_upgrading && has_later() {
+        return Ok(());
+    }
+    Err(Incompatible::Adapter { job, kind: e.kind.clone(), version: e.adapter_version })
 }
 
-/// Checks that this build can apply an event batch: the batch does not come after the last batch of the current cluster
-/// format (an upgrade's barrier), and the build has the adapter of each job that the batch submits.
+/// Checks that this build can apply an event batch: the batch has the state's cluster format and does not come after
+/// its last batch (an upgrade's barrier), and the build has the adapter of each job that the batch submits.
 pub(crate) fn check_compatible(world: &World, batch: &EventBatch, adapters: &dyn Adapters) -> Result<(), Incompatible> {
-    upgrades::check_barrier(world, batch)?;
+    upgrades::check_format(world, batch)?;
     for (index, event) in batch.events().take(batch.facts.len()) {
         if let Event::JobSubmitted(e) = event {
-            require_adapter(JobId::from_event(index), e, adapters)?;
+            require_adapter(world, JobId::from_event(index), e, adapters)?;
         }
     }
     Ok(())
@@ -132,7 +138,7 @@ impl World {
     pub fn check_unfinished_jobs(&self, adapters: &dyn Adapters) -> Result<(), Incompatible> {
         for (id, job) in self.jobs.iter() {
             if job.ended.is_none() {
-                require_adapter(id, &job.submitted, adapters)?;
+                require_adapter(self, id, &job.submitted, adapters)?;
             }
         }
         Ok(())
@@ -163,6 +169,9 @@ impl World {
     ) -> Result<(), Incompatible> {
         let RecordedBatch { batch, frame, head, spans } = recorded;
         assert!(batch.expected == self.head, "a batch must follow the head that it expects");
+        if self.head.batches == 0 && forge_event::applies_format(forge_event::CLUSTER_FORMAT, batch.version.format) {
+            self.cluster.versions_mut().begin_with(batch.version.format);
+        }
         check_compatible(self, batch, adapters)?;
         self.begin_batch(batch.clocks(), batch.salt);
         // Each event's bytes are taken from the frame if their positions are known, which saves encoding it again.

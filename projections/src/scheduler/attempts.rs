@@ -42,8 +42,10 @@ pub struct Observed {
     pub(crate) transferred_bytes: u64,
     /// The memory reserved for building the job's software on this agent, if this is the attempt that is billed for the
     /// build. `None` for any other attempt.
+    #[serde(default)]
     pub build_memory_bytes: Option<u64>,
     /// How much time of a software build had been billed to this attempt by the time `at`.
+    #[serde(default)]
     pub(crate) built: DurationMs,
 }
 

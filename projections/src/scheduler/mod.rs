@@ -166,7 +166,7 @@ pub struct Scheduler {
     speculation: Speculation,
     locality: Locality,
     timing: TimingProfiles,
-    #[serde(alias = "provisional")]
+    #[serde(default, alias = "provisional")]
     track_records: TrackRecords,
     attempts: Attempts,
     #[serde(default)]

@@ -83,6 +83,7 @@ pub struct Verification {
     program_marks: CowMap<(ProjectId, (AgentId, ProgramId)), EventIndex>,
     /// Like `program_marks`, but casting doubt on an agent's results of all of a project's programs. It is used once
     /// the project has reached `PROGRAM_MARKS_MAX`.
+    #[serde(default)]
     marks: CowMap<(ProjectId, AgentId), EventIndex>,
     recent: RecentChecks,
 }
@@ -212,7 +213,7 @@ impl Verification {
         }
     }
 
-    /// Returns the percentage of an agent's results in a job that are checked, unless the agent is quarantined.
+    /// Returns the percentage of an agent's results in a job that are checked.
     pub(crate) fn sampling_percent(&self, job: &Job, id: AgentId, agent: &Agent) -> u32 {
         let verify = job.submitted.verify;
         let reputation = &self.trust[id];
@@ -224,6 +225,7 @@ impl Verification {
         let is_watched =
             !agent.anchor && self.trust.strikes(agent.provider) > 0 && reputation.confirmed_in_row < WATCHED_FOR;
         match reputation.trust_level {
+            TrustLevel::Quarantined | TrustLevel::Removed => 100,
             // An anchor's results are not sampled, because they are the reference that others are compared with.
             TrustLevel::Trusted if agent.anchor && is_standard => 0,
             _ if is_watched && wanted_percent > 0 => wanted_percent.max(WATCHED_PERCENT),

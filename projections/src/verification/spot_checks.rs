@@ -466,6 +466,16 @@ impl SpotChecks {
         self.open_counts.remove(&agent);
     }
 
+    /// Drops the checks that format 2 has opened for a job's tasks. They are in no agent's count.
+    pub(crate) fn drop_checks_of_tasks(&mut self, job: JobId) {
+        for (shard, check) in self.open.take_of(job) {
+            if let Some(ready_at) = check.ready_at {
+                self.waiting.remove(&(ready_at, job, shard));
+            }
+        }
+        self.forget(job, |_| true);
+    }
+
     pub(super) fn remove_job(&mut self, job: JobId) {
         self.samplers.take_of(job);
         self.sole_confirmations.take_of(job);

@@ -7,7 +7,7 @@ use forge_projections::rules::require_ordinary;
 use forge_projections::{World, leader_started};
 use serde_json::json;
 
-/// Returns the state with its first job turned into a recheck. No release since 0.3 runs such jobs, but a
+/// Returns the state with its first job turned into a recheck. Only formats 1 and 2 have run such jobs, but a
 /// state can still have the record of one.
 fn with_recheck(world: &World) -> World {
     const NULL_FIELD: &[u8] = b"recheck\xf6";

@@ -59,7 +59,7 @@ pub struct Rehearsal {
     tasks: Option<usize>,
     #[arg(long, value_enum, default_value = "files")]
     program: Program,
-    /// Upload each task's output as a blob, like agents of release 0.2
+    /// Upload each task's output as a blob, instead of attaching it to the result
     #[arg(long)]
     upload: bool,
     /// Submit the job to a complete, idle fleet, in which no agent fails or leaves

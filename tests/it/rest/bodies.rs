@@ -131,21 +131,3 @@ async fn error_codes_have_doc_pages_and_responses_have_common_headers() {
         assert!(has_headers, "{path}: {:?}", response.headers);
     }
 }
-
-#[tokio::test]
-async fn removed_operations_name_their_replacements() {
-    let cluster = LocalCluster::start().await;
-    let client = cluster.client();
-    for (response, replacement) in [
-        (client.post("/v1/jobs/j1/recheck", json!({"sample": 1})).await, "--verify"),
-        (client.get("/v1/jobs/j1/recheck").await, "--verify"),
-        (client.get("/v1/diff?from=1").await, "--at"),
-    ] {
-        let detail = response.is(404).text("detail");
-        assert!(detail.contains(replacement), "{detail}");
-    }
-    for (path, format) in [("/v1/events", "application/x-ndjson"), ("/v1/ledger/statements", "text/csv")] {
-        let detail = client.send(Method::GET, path, &[("accept", format)], None).await.is(400).text("detail");
-        assert!(detail.contains("has been removed"), "{detail}");
-    }
-}

@@ -44,10 +44,6 @@ async fn statement_reconciles_with_the_balance() {
     assert_eq!((&after["opening"], &after["closing"]), (&now["closing"], &now["closing"]));
 
     client.get("/v1/ledger/statements?format=csv").await.is(400);
-    for removed in ["trial-balance", "accounts/hub:fee/entries"] {
-        let detail = client.get(&format!("/v1/ledger/{removed}")).await.is(404).text("detail");
-        assert!(detail.contains("has been removed"), "{detail}");
-    }
 }
 
 #[tokio::test]

@@ -269,17 +269,6 @@ impl Setting {
     }
 }
 
-/// Returns the argument of `forge run` that replaces `flag`, if that is a flag of release 0.2 which has been removed.
-/// It is shown as a hint in the usage error.
-pub fn replacement(flag: &str) -> Option<String> {
-    let field = SETTINGS.into_iter().find(|field| flag.strip_prefix("--") == Some(&name(field)));
-    match field {
-        None if flag == "--writable-input" => Some("--input PATH:rw".into()),
-        Some(field @ ("assume_unchanged" | "speculate" | "unnumbered")) => Some(format!("--set {field}")),
-        field => Some(format!("--set {}=VALUE", field?)),
-    }
-}
-
 impl<R: Request, const HAS_SETTINGS: bool> Args for Flags<R, HAS_SETTINGS> {
     fn augment_args(command: Command) -> Command {
         command.args(Self::all().map(Flag::into_argument))

@@ -49,6 +49,15 @@ pub struct Events {
 pub enum Verb {
     /// Show or follow the events of the log
     Events(Events),
+    /// Trace a finished job's figure to its submitter, the machines that computed and checked it, and their pay
+    #[command(after_help = "Examples:
+  forge audit job j1842
+  forge audit job j1842 -o wide    with every shard
+  forge audit job j1842 -o json")]
+    Job {
+        /// Job ID, name, or `last`
+        id: String,
+    },
     /// Run a command for each new event, such as a script that calls a webhook
     Follow(follow::Follow),
     /// Export the log to a file: an archive for `forge audit verify`, or JSON with `-o ndjson`
@@ -79,6 +88,7 @@ pub enum Verb {
   forge audit verify all.forge --receipt j1842.receipt.json --ca ca.pem
   forge audit verify all.forge --results --to-event 18442
   forge audit verify all.forge --write-json all.ndjson
+  forge audit verify all.forge --with old/forge      for a log that spans an upgrade
   forge audit verify /mnt/audit/forge/*.forge rest.forge --head blake3:41c7…")]
     Verify {
         /// Exports from `forge audit export` or `forge audit prune`, each continuing the previous one
@@ -102,6 +112,9 @@ pub enum Verb {
         /// Write the verified events to this file, as one line of JSON each, if verification succeeds
         #[arg(long, value_name = "FILE")]
         write_json: Option<PathBuf>,
+        /// Have this program, the `forge` of an earlier release, verify its part of the log (repeatable)
+        #[arg(long, value_name = "PROGRAM")]
+        with: Vec<PathBuf>,
     },
     /// Check a signed receipt offline, and compare it with a job's saved files
     Receipt(super::receipt::Check),
@@ -141,6 +154,7 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
     match verb {
         Verb::Events(Events { index: Some(index), .. }) => show_event(session, index).await,
         Verb::Events(options) => list_events(session, options).await,
+        Verb::Job { id } => super::job_audit::run(session, &id).await,
         Verb::Follow(options) => follow::run(session, options).await,
         Verb::Export { file, from_event, to_event } => {
             let format = if session.global.format == Format::Ndjson { "ndjson" } else { "forge" };

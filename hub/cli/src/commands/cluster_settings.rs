@@ -2,7 +2,7 @@
 
 use super::deletion::{confirm_retention, or_none};
 use crate::session::Session;
-use crate::terminal::fail::{AUTH, CommandResult, Failure, NOT_FOUND};
+use crate::terminal::fail::{AUTH, CommandResult, Failure};
 use crate::terminal::output::{self, Column, column, field};
 use forge_api::cluster::Leadership;
 use forge_api::fields::suggestion;
@@ -80,15 +80,14 @@ pub async fn show(session: &Session) -> CommandResult {
         Err(failure) if failure.exit == AUTH => None,
         response => Some(response?),
     };
-    // Reading the scheduling settings needs the same permission as the retention. A hub of release 0.3 does not have
-    // them.
+    // Reading the scheduling settings needs the same permission as the retention.
     let scheduling = match session
         .client
         .json::<Body<Scheduling>>(Request::get("/v1/cluster/scheduling"))
         .await
         .map_err(Failure::from)
     {
-        Err(failure) if [AUTH, NOT_FOUND].contains(&failure.exit) => None,
+        Err(failure) if failure.exit == AUTH => None,
         response => Some(response?),
     };
     let verification: Body<Settings> = session.client.json(Request::get("/v1/verification")).await?;

@@ -126,15 +126,13 @@ async fn catch_up(session: &Session, options: &Follow, cursor: &mut Cursor) -> R
 
 /// Reports events that the hub no longer has, and moves the cursor past them. Any other problem is returned.
 fn skip_gap(problem: Problem, cursor: &mut Cursor) -> Result<(), Failure> {
-    let (field, reason) = match problem.code {
-        Code::HistoryPruned => ("pruned_index", "have been pruned"),
-        Code::HistoryBeforeUpgrade => ("last_index", "precede an upgrade"),
-        _ => return Err(problem.into()),
-    };
-    let Some(last) = problem.more.get(field).and_then(|index| index.as_u64()) else { return Err(problem.into()) };
+    let last = problem.more.get("pruned_index").and_then(|index| index.as_u64());
+    let Some(last) = last.filter(|_| problem.code == Code::HistoryPruned) else { return Err(problem.into()) };
     let first = cursor.index.unwrap_or_default() + 1;
     if first <= last {
-        output::warn(&format!("skipping events {first} to {last}, which {reason}; only an export still has them"));
+        output::warn(&format!(
+            "skipping events {first} to {last}, which have been pruned; only an export still has them"
+        ));
     }
     cursor.advance(last)
 }

@@ -19,6 +19,7 @@ mod follow;
 pub mod help;
 pub mod invite;
 pub mod job;
+mod job_audit;
 mod journal;
 pub mod key;
 pub mod ledger;
@@ -62,7 +63,7 @@ pub fn run(cli: Cli) -> CommandResult {
         TopLevel::Dev(args) => local::run_dev(&global, args),
         TopLevel::Demo(options) => local::run_demo(&global, &options),
         TopLevel::Hub(verb) => local::run_hub(&global, verb),
-        TopLevel::Audit(audit::Verb::Verify { files, head, receipt, results, to_event, write_json }) => {
+        TopLevel::Audit(audit::Verb::Verify { files, head, receipt, results, to_event, write_json, with }) => {
             let receipt = receipt.map(|file| receipt::open(&global, &file)).transpose()?;
             receipt.iter().for_each(receipt::warn_if_recalled);
             let expected = receipt.map(Expected::Receipt).or(head.map(Expected::Head));
@@ -73,6 +74,7 @@ pub fn run(cli: Cli) -> CommandResult {
                 to_event.map(EventIndex),
                 results,
                 write_json.as_deref(),
+                &with,
             )
         }
         TopLevel::Audit(audit::Verb::Receipt(check)) => receipt::check(&global, &check),

@@ -6,6 +6,7 @@ pub mod dashboard;
 pub mod declared;
 pub mod demo;
 pub mod dev;
+mod earlier_releases;
 mod export_file;
 pub mod hub;
 pub mod installed;

@@ -1,16 +1,18 @@
 //! `forge audit verify`, which works on an export and needs no hub.
 
-use super::export_file;
 use super::json_export::JsonFile;
+use super::{earlier_releases, export_file};
 use crate::terminal::fail::{CommandResult, Failure, PARTLY_VERIFIED, VERIFICATION};
 use crate::terminal::output::{self, Format, join};
 use forge_adapters::Registry;
 use forge_api::event::LogEntry;
 use forge_api::readable::counted;
 use forge_api::receipt::{About, Receipt};
-use forge_event::{Digest, EventIndex};
+use forge_event::{CLUSTER_FORMAT, Digest, EventIndex};
 use forge_hub::records::receipt::is_confirmed;
-use forge_projections::replay::{Check, CheckedRange, CheckedUpgrade, Fault, FaultCode, Options, Report, Verifier};
+use forge_projections::replay::{
+    Check, CheckedRange, CheckedUpgrade, Fault, FaultCode, Options, Report, Restore, Verifier,
+};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -86,17 +88,18 @@ fn describe(report: &Report, expected: Option<&Expected>) -> Vec<(&'static str, 
         ("ranges", join(&report.ranges, "\n", describe_range)),
     ];
     lines.extend(report.upgrades.iter().map(|upgrade| ("upgrade", describe_upgrade(upgrade))));
+    lines.extend(report.restores.iter().map(|restore| ("restore", describe_restore(restore, expected))));
     lines.extend([
         ("decisions", format!("{} re-derived, all match", report.rederived)),
         ("checked", join(checked, ", ", |(count, noun)| counted(count, noun))),
-        ("not checked", not_checked(report).join("\n")),
+        ("not checked", not_checked(report, expected).join("\n")),
     ]);
     if report.state().is_some() {
         lines.push(("trial balance", forge_api::text::signed_credits(report.ledger_sum())));
     }
     lines.push(("head", head.digest.to_string()));
     if let Some(matched_index) = report.expected_head_at {
-        let verdict = match head.events - matched_index.0 {
+        let verdict = match report.event_count_after(matched_index) {
             0 => "✓ matches".into(),
             later => {
                 format!("✓ matches at event {matched_index}, and does not cover {}", counted(later, "later event"))
@@ -114,7 +117,7 @@ pub fn remaining_work(report: &Report) -> Option<String> {
     if releases.is_empty() {
         return None;
     }
-    Some(format!("the same export must also be checked with `forge audit verify` of {releases}"))
+    Some(format!("some decisions need {releases}; add `--with PROGRAM` for the `forge` of each"))
 }
 
 fn describe_range(range: &CheckedRange) -> String {
@@ -137,8 +140,22 @@ fn describe_upgrade(upgrade: &CheckedUpgrade) -> String {
     format!("to format {format} after event {last_index}: snapshot {snapshot} the earlier events, import {import}")
 }
 
+fn describe_restore(restore: &Restore, expected: Option<&Expected>) -> String {
+    let Restore { index, at, resumed_index, .. } = restore;
+    let mut text = format!(
+        "the cluster was restored or recovered at {at}, in event {index}; whatever followed before that is lost, and \
+         the indices continue at {resumed_index}"
+    );
+    if let Some(Expected::Receipt(receipt)) = expected
+        && (*index..*resumed_index).contains(&receipt.issued_index)
+    {
+        text += &format!("\nthe receipt was issued at event {}, which is among the lost ones", receipt.issued_index);
+    }
+    text
+}
+
 /// Lists what verification does not establish, even for a valid log.
-fn not_checked(report: &Report) -> Vec<String> {
+fn not_checked(report: &Report, expected: Option<&Expected>) -> Vec<String> {
     let mut caveats = vec!["the contents of files, and whether plausible shard results are correct".to_owned()];
     if report.not_recomputed > 0 {
         caveats.push(format!("{} made from files or tasks", counted(report.not_recomputed, "job result")));
@@ -148,15 +165,25 @@ fn not_checked(report: &Report) -> Vec<String> {
     }
     if report.untied_signatures > 0 {
         let signatures = counted(report.untied_signatures, "signature");
-        caveats.push(format!(
-            "the assignments behind {signatures}, which are from agents of release 0.2 or for results before the export"
-        ));
+        caveats
+            .push(format!("the assignments behind {signatures}, which name none or are for results before the export"));
     }
     if report.unsigned_results > 0 {
         caveats.push(format!("{} that no agent has signed", counted(report.unsigned_results, "shard result")));
     }
+    let is_hashed = |index: EventIndex| {
+        let mut ranges = report.ranges.iter();
+        ranges.any(|range| {
+            range.last_index >= index.0
+                && !forge_event::applies_format(CLUSTER_FORMAT, range.format)
+                && range.format < CLUSTER_FORMAT
+        })
+    };
+    if matches!(expected, Some(Expected::Receipt(_))) && report.expected_head_at.is_some_and(is_hashed) {
+        caveats.push("what the receipt states besides its hash; the release that wrote that event can check it".into());
+    }
     if report.expected_head_at.is_none() {
-        caveats.push("that this is the hub's own log; pass a receipt to `audit verify --receipt`".into());
+        caveats.push("that this is the hub's own log; pass an earlier `--head`, or a `--receipt` and `--ca`".into());
     }
     caveats
 }
@@ -235,7 +262,12 @@ fn compare_with(receipt: &Receipt, report: &mut Report) {
         } else if index > report.head.events {
             format!("it ends at event {}; export it again if it is older than the receipt", report.head.events)
         } else {
-            "its history has been rewritten, or restored from an earlier backup".into()
+            match report.restores.iter().find(|restore| (restore.index..restore.resumed_index).contains(&index)) {
+                Some(Restore { at, index, .. }) => {
+                    format!("it was lost when the cluster was restored or recovered at {at}, in event {index}")
+                }
+                None => "its history has been rewritten".into(),
+            }
         };
         fault.detail = format!("the receipt of {subject} is for event {index}, which the log lacks: {reason}");
     } else if let (None, Some(state)) = (&report.fault, report.expected_state.take()) {
@@ -254,7 +286,7 @@ fn compare_with(receipt: &Receipt, report: &mut Report) {
 }
 
 /// Verifies an export and prints the report. With `show_results`, also prints the final state. With `json_path`, also
-/// writes the events there, unless the log has a fault.
+/// writes the events there, unless the log has a fault. The `programs` of earlier releases verify their parts.
 pub fn run(
     format: Format,
     files: &[PathBuf],
@@ -262,10 +294,19 @@ pub fn run(
     until: Option<EventIndex>,
     show_results: bool,
     json_path: Option<&Path>,
+    programs: &[PathBuf],
 ) -> CommandResult {
+    if let Some(pipe) = files.iter().find(|file| !programs.is_empty() && file.exists() && !file.is_file()) {
+        return Err(Failure::usage(format!("`--with` reads {} several times, so it must be a file", pipe.display())));
+    }
     let results = if show_results { Results::Keep } else { Results::Discard };
     let mut json = json_path.map(JsonFile::create).transpose()?;
-    let report = check_all(files, expected, until, results, json.as_mut())?;
+    let mut report = check_all(files, expected, until, results, json.as_mut())?;
+    for program in programs {
+        if report.is_ok() {
+            earlier_releases::join(&mut report, program, files, until)?;
+        }
+    }
     if let Some(until) = until
         && until.0 < report.start.events
     {
@@ -276,8 +317,8 @@ pub fn run(
     }
     if let Some(json) = json.filter(|_| report.fault.is_none()) {
         json.finish()?;
-        for range in report.ranges.iter().filter(|range| range.check == Check::Hashed) {
-            let CheckedRange { first_index, last_index, release, .. } = range;
+        let is_later = |range: &&CheckedRange| range.format > CLUSTER_FORMAT;
+        for CheckedRange { first_index, last_index, release, .. } in report.ranges.iter().filter(is_later) {
             output::warn(&format!(
                 "the JSON file omits events {first_index} to {last_index}, because only release {release} can read \
                  their format"

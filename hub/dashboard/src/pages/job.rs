@@ -355,7 +355,7 @@ fn error_bound(fraction: &str) -> Option<String> {
     Some(format!("≤\u{a0}{}%", rounded_to(fraction * 100.0, 2)))
 }
 
-/// Renders the links to a finished job's receipt and, for a built-in kind, to its result document.
+/// Renders the links to a finished job's audit report and receipt and, for a built-in kind, to its result document.
 fn download(session: &Session, job: &Job) -> Html {
     let mut links = Properties::new();
     if let Some(result) = job.result.as_ref().filter(|_| job.tasks().is_none()) {
@@ -366,13 +366,12 @@ fn download(session: &Session, job: &Job) -> Html {
         };
         let digest = html! { code title=(result.digest) { (readable::digest(&result.digest).unwrap_or_default()) } };
         links = links.add("Result document", document).add("Digest", digest);
-    } else if !session.has_receipts() {
-        return html! {};
     }
+    links = links.add("Audit", html! { a href={ "/jobs/" (job.id) "/audit" } { "Machines and payments" } });
     if session.has_receipts() {
         links = links.add("Receipt", html! { a href={ "/jobs/" (job.id) "/receipt" } download { "Signed JSON" } });
     }
-    links.section("download", "Download")
+    links.section("download", "Records")
 }
 
 pub async fn cancel(session: Session, Path(id): Path<String>, form: Form) -> PageResult {

@@ -3,6 +3,7 @@
 pub mod agent;
 pub mod agents;
 pub mod assignment;
+pub mod audit;
 pub mod cluster;
 pub mod command;
 pub mod convergence;

@@ -87,7 +87,7 @@ pub struct Agent {
     #[schema(example = "node17")]
     pub host: String,
     /// The release that the agent ran when it last connected or tried to. Empty before that.
-    #[schema(example = "0.1.0")]
+    #[schema(example = "0.5.0")]
     pub release: String,
     /// If the state is `incompatible`, a message that names the agent's release and the hub's, and says what to do.
     /// Otherwise null.

@@ -54,7 +54,7 @@ codes! {
         "The client's release is too far from the hub's: the cluster format in the request's `Forge-Version` header \
          differs from the hub's by more than one. Install the same release of the client as the hub runs. Nothing was \
          applied."
-        "the client is 0.1.0 (cluster format 1), but the hub is 0.3.0 (cluster format 3); install release 0.3.0 of the client";
+        "the client is 0.7.0 (cluster format 7), but the hub is 0.5.0 (cluster format 5); install release 0.5.0 of the client";
     UnknownField "unknown_field" 422 no "Unknown field"
         "Unknown fields are rejected so that a typo is never silently ignored. `errors` identifies the field and `suggestions` has the closest match. Nothing was applied."
         "#/spec/sample: unknown field `sample`";
@@ -146,8 +146,8 @@ codes! {
         "The operator has exported the oldest part of the log and deleted it from every node. `pruned_index` is the last event that is gone. Ask for a later point, or ask the operator for the export, which `forge audit serve` can open."
         "the log has been pruned up to event 65540";
     HistoryBeforeUpgrade "history_before_upgrade" 410 no "History precedes an upgrade"
-        "The events up to `last_index` have an earlier cluster format. The hub still stores and exports them, but only `release` can read them. Ask for a later point, or open an export with that release's `forge audit serve`."
-        "events up to 65540 were written by release 0.1.0, before an upgrade";
+        "The events up to `last_index` have an earlier cluster format. The hub lists and exports them, but only `release` can replay them to find a past state. Ask for a later point, or open an export with that release's `forge audit serve`."
+        "only release 0.4.0 can replay the events up to 65540, which precede an upgrade";
     StaleEtag "stale_etag" 412 no "Stale ETag"
         "The object has changed since it was read, so `If-Match` no longer matches. Fetch it again before retrying."
         "the job is at j1842@1911, not j1842@1907";

@@ -6,7 +6,7 @@
 
 use forge_event::{Release, Version};
 
-/// The header of requests and responses that holds the sender's version, such as `0.1.0; format=1`.
+/// The header of requests and responses that holds the sender's version, such as `0.5.0; format=5`.
 pub const VERSION_HEADER: &str = "forge-version";
 
 /// Returns the value of [`VERSION_HEADER`] for a version.

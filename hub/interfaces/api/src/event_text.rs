@@ -214,6 +214,7 @@ fn details_from_fields(event: Event) -> Option<String> {
         Event::UpgradeStarted(UpgradeStarted { format, release, .. }) => {
             format!("Writes paused for the upgrade to {release} (format {format})")
         }
+        Event::JobReplanned(_) => "Planned again at no extra charge, because an upgrade has changed its kind".into(),
         Event::ClusterUpgraded(ClusterUpgraded { previous_format, format }) => {
             format!("Cluster upgraded from format {previous_format} to format {format}")
         }

@@ -207,7 +207,7 @@ pub struct Job {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub waiting_for: Vec<String>,
     /// If this job is a recheck, which ran a sample of another job's tasks again to verify them: the ID of that other
-    /// job. Only releases up to 0.2 created rechecks.
+    /// job. Only cluster formats 1 and 2 have rechecks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recheck_of: Option<String>,
     /// How many tasks resume from an earlier job's checkpoints. Absent unless the job is a retry whose tasks do so.

@@ -23,6 +23,7 @@ pub mod agent;
 pub mod agent_tasks;
 pub mod arguments;
 pub mod attempt;
+pub mod audit;
 pub mod blob;
 pub mod books;
 pub mod catalogue;

@@ -42,8 +42,7 @@ pub struct Prices {
     #[serde(default)]
     #[schema(example = 20)]
     pub trusted_after: u32,
-    /// The number of days for which an agent's earnings are held before they become payable. Null if the hub runs
-    /// release 0.3.
+    /// The number of days for which an agent's earnings are held before they become payable.
     #[serde(default)]
     #[schema(example = 3)]
     pub holding_days: Option<u32>,

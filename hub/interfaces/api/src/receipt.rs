@@ -181,7 +181,7 @@ pub struct JobFacts {
     pub assurance: String,
     /// The credits charged by the time that the job ended.
     pub credits: String,
-    /// How independent the machines were that computed and confirmed the results. `None` in receipts from release 0.3.
+    /// How independent the machines were that computed and confirmed the results. `None` in receipts of cluster format 3.
     #[serde(default)]
     pub machines: Option<Machines>,
 }

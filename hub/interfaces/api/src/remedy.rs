@@ -159,7 +159,7 @@ pub struct FailedJob<'a> {
 /// Returns what to do about a job that has failed. A limit that it exceeded is doubled.
 pub fn of_job(id: JobId, failure: &Failure, job: &FailedJob<'_>, adapters: &dyn Adapters) -> Vec<Suggestion> {
     if job.submitted.recheck.is_some() {
-        // A recheck job, which only releases up to 0.2 created, cannot be retried.
+        // A recheck job, which only cluster formats 1 and 2 have, cannot be retried.
         return Vec::new();
     }
     let retry_with = |change, limits| {

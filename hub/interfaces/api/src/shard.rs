@@ -1,6 +1,6 @@
 //! The API's description of a shard. A task is a shard too.
 
-use crate::attempt::Attempt;
+use crate::attempt::{Attempt, AttemptOutcome};
 use forge_event::named;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -46,4 +46,31 @@ pub struct Shard {
     pub attempts_complete: bool,
     /// Number of `attempts` that have `failed`.
     pub failed_attempts: u16,
+}
+
+impl Shard {
+    /// Returns the attempt of the shard's [`agent`](Shard::agent), as opposed to those that have checked its result.
+    pub fn own_attempt(&self) -> Option<&Attempt> {
+        let own = || self.attempts.iter().rev().filter(|attempt| Some(&attempt.agent) == self.agent.as_ref());
+        own().find(|attempt| !attempt.is_spot_check()).or_else(|| own().next())
+    }
+
+    /// Returns the attempt whose result the job uses.
+    pub fn accepted_attempt(&self) -> Option<&Attempt> {
+        self.own_attempt().filter(|_| self.state == ShardState::Completed)
+    }
+
+    /// Returns the attempts that have computed the shard again, for comparison with the accepted result, and that are
+    /// not known to be wrong.
+    pub fn checks(&self) -> impl Iterator<Item = &Attempt> {
+        let accepted = self.accepted_attempt();
+        self.attempts.iter().filter(move |attempt| {
+            let Some(accepted) = accepted.filter(|accepted| accepted.n != attempt.n && !attempt.wrong) else {
+                return false;
+            };
+            // An earlier spot check was about a result that has since been discarded.
+            let is_spot_check = attempt.outcome == Some(AttemptOutcome::Accepted) && attempt.n > accepted.n;
+            is_spot_check || attempt.outcome == Some(AttemptOutcome::Compared)
+        })
+    }
 }

@@ -65,7 +65,7 @@ def raised(
     error.message = message
     error.traceback = traceback
     error.fixes += _fixes_for(job, f"{type_name}: {message}\n{traceback}")
-    # Never load an exception of a verified job, since no second machine has checked it. Release 0.2 stores them.
+    # Never load an exception of a verified job, since no second machine has checked it. Format 2 stores them.
     if pickled is None or "verification" in job.status:
         return error
     with contextlib.suppress(Exception):

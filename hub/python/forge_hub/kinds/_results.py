@@ -292,7 +292,7 @@ class Video:
 
 def _estimate(_: Transport, document: Document) -> Estimate:
     quantiles = document["quantiles"] or ()
-    with_errors = [each for each in quantiles if "low" in each]  # the documents of release 0.1 have none
+    with_errors = [each for each in quantiles if "low" in each]  # the documents of format 1 have none
     bins = document["hist"]
     histogram = None
     if bins:

@@ -18,21 +18,8 @@ pub fn earnings_rows(
     world.ledger.books().earnings(provider).chain(brought_forward)
 }
 
-/// Returns a warning if spending from the day `from` on is incomplete, because release 0.3 kept no daily totals.
-pub fn spending_warning(world: &World, from: Day) -> Option<String> {
-    let upgrade = world.cluster.versions().before_books()?;
-    if from > Day::of(upgrade.at) {
-        return None;
-    }
-    Some(format!(
-        "these totals leave out what was spent before the upgrade from release {} at {}; for that, list the spending \
-         by job",
-        upgrade.release, upgrade.at
-    ))
-}
-
-/// Returns the part of a provider's lifetime earnings that no daily total covers. That part dates from release 0.3,
-/// which kept no daily totals.
+/// Returns the part of a provider's lifetime earnings that no daily total covers. That part dates from the formats
+/// before 4, which kept no daily totals.
 fn earnings_before_books(world: &World, provider: ProviderId) -> EarningsSums {
     let mut booked = EarningsSums::default();
     for (_, _, sums) in world.ledger.books().earnings(provider) {
@@ -43,7 +30,7 @@ fn earnings_before_books(world: &World, provider: ProviderId) -> EarningsSums {
     let paid = lifetime.paid.cast_signed();
     EarningsSums {
         earned: signed_pay.cast_signed() - booked.earned,
-        // Release 0.3 did not distinguish forfeited earnings from refunded ones.
+        // Those formats did not distinguish forfeited earnings from refunded ones.
         lost_by_verdict: lifetime.forfeited.cast_signed() - booked.forfeited(),
         released: world.ledger.balance(Account::ProviderPayable(provider)) + paid - booked.released,
         paid: paid - booked.paid,

@@ -140,10 +140,15 @@ pub fn task_progress(job: &JobRecord) -> Option<TaskProgress> {
     Some(TaskProgress { total, queued, running, succeeded, failed, cancelled, reused: job.reused_task_count() })
 }
 
+/// Returns the number of shards that a new plan has replaced. The rules count them as done, but users do not.
+fn discarded_count(job: &JobRecord) -> u64 {
+    job.stages.iter().filter(|stage| stage.discarded).map(|stage| stage.shards.count()).sum()
+}
+
 /// Counts the shards of a built-in job in each state, using the same states as for tasks.
 fn shard_progress(job: &JobRecord) -> TaskProgress {
-    let total = job.shard_count;
-    let succeeded = job.accepted_count.min(total);
+    let total = job.shard_count - discarded_count(job);
+    let succeeded = job.accepted_count.saturating_sub(discarded_count(job)).min(total);
     // A shard that fails for good ends the whole job, so at most one has failed.
     let failed = u64::from(matches!(job.error, Some(Failure::Attempts { .. } | Failure::TooManyRecalls)));
     let queued = job.queued_count();
@@ -287,7 +292,7 @@ fn result(id: JobId, job: &JobRecord, world: &World) -> Option<JobResult> {
     let result = job.result.as_ref()?;
     let spot_checks = world.verification.of_job(id);
     let spot_checked = spot_checks.confirmed_count;
-    let structural = job.shard_count.saturating_sub(spot_checked + job.skipped_count());
+    let structural = job.shard_count.saturating_sub(spot_checked + job.skipped_count() + discarded_count(job));
     let verification = Verification { spot_checked, structural };
     let recalled = world.verification.recalled_at(job);
     let (assurance, error_bound) = if recalled.is_some() { ("none", "1".into()) } else { spot_checks.assurance(job) };

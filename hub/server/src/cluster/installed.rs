@@ -23,7 +23,7 @@ pub trait Installed: Send + Sync {
 pub struct Trial {
     /// The digest of the imported state.
     pub digest: String,
-    /// The kind and the version of each adapter that the program has.
+    /// Each kind and version whose unfinished jobs the program continues.
     pub adapters: BTreeSet<(String, u16)>,
 }
 
@@ -40,13 +40,12 @@ impl Trial {
     }
 }
 
-/// Returns the kind and the version of each adapter of this build.
+/// Returns each version of each kind whose jobs this build continues. It plans those of earlier versions again.
 fn own_adapters() -> BTreeSet<(String, u16)> {
     let mut adapters = BTreeSet::new();
     for kind in Registry.kinds() {
         let newest = Registry.newest(kind).map_or(0, |adapter| adapter.version());
-        let versions = (0..=newest).filter(|version| Registry.adapter(kind, *version).is_some());
-        adapters.extend(versions.map(|version| (kind.to_owned(), version)));
+        adapters.extend((1..=newest).map(|version| (kind.to_owned(), version)));
     }
     adapters
 }

@@ -5,7 +5,7 @@ use crate::cbor;
 use crate::retired::{self, RetiredJobs};
 use forge_adapters::Registry;
 use forge_event::{CLUSTER_FORMAT, Credits, Event, EventIndex, Head, JobId};
-use forge_log::{CommittedBatch, FrozenState, Log, SnapshotReader, StateMachine};
+use forge_log::{CatchUp, CommittedBatch, FrozenState, Log, SnapshotReader, StateMachine};
 use forge_projections::ledger::{Account, Entry};
 use forge_projections::{RecordedBatch, World};
 use futures::StreamExt;
@@ -107,7 +107,8 @@ impl CommittedWorld {
     /// Wraps a fixed state.
     pub(crate) fn of(world: World) -> CommittedWorld {
         let applied = watch::Sender::new(EventIndex(world.head.events));
-        CommittedWorld { world: RwLock::new(world), applied, ..CommittedWorld::default() }
+        let format = world.cluster.versions().format();
+        CommittedWorld { format, world: RwLock::new(world), applied, ..CommittedWorld::default() }
     }
 
     /// Returns the database of finished jobs that have left the in-memory state.
@@ -328,6 +329,24 @@ impl StateMachine for CommittedWorld {
         *self.world.write().unwrap_or_else(PoisonError::into_inner) = world;
         self.applied.send_replace(last);
         Ok(())
+    }
+}
+
+impl CatchUp for CommittedWorld {
+    fn begin(&self, state: Option<&mut dyn Read>) -> io::Result<()> {
+        let Some(state) = state else { return Ok(()) };
+        let world = decode(state)?;
+        self.retired.adopt(&world)?;
+        *self.world.write().unwrap_or_else(PoisonError::into_inner) = world;
+        Ok(())
+    }
+
+    fn mark_rebuilt(&self) {
+        self.world.write().unwrap_or_else(PoisonError::into_inner).mark_rebuilt();
+    }
+
+    fn convert(&self) -> io::Result<()> {
+        self.world.write().unwrap_or_else(PoisonError::into_inner).import(self.format).map_err(io::Error::other)
     }
 }
 

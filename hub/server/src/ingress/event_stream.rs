@@ -1,7 +1,5 @@
-//! Pages and streams of events. A stream sends past events and then live ones. If it has to skip any, it tells the
-//! client.
+//! Pages and streams of events. A stream sends past events and then live ones.
 
-use crate::handle::horizon;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::ApiError;
 use crate::ingress::state::RestState;
@@ -21,7 +19,6 @@ use forge_projections::job_of;
 use forge_spec::faults::nearest;
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use serde_json::json;
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -296,7 +293,6 @@ impl EventStream {
             has_ended: false,
             _permits: permits,
         };
-        stream.skip_earlier_formats();
         stream.catch_up();
         Ok(stream)
     }
@@ -304,19 +300,6 @@ impl EventStream {
     /// Tells the client where the stream starts, so that it can resume there even if no event has arrived.
     pub fn announce_position(&mut self) {
         self.ready.push_back(Frame::default().id(self.cursor.to_string()));
-    }
-
-    /// If the stream would start before the cluster's last upgrade, skips the events in the earlier format, which
-    /// cannot be read, and sends the client a `gap` event. A client can thus resume across an upgrade.
-    fn skip_earlier_formats(&mut self) {
-        let Some(handover) = horizon::upgrade(self.rest.hub.log().as_ref()) else { return };
-        if self.cursor >= handover.last() {
-            return;
-        }
-        let release = handover.version.release.to_string();
-        let gap = json!({"first_index": self.cursor.0 + 1, "last_index": handover.last().0, "release": release});
-        self.ready.push_back(Frame::default().event("gap").data(gap.to_string()));
-        self.cursor = handover.last();
     }
 
     /// Starts reading history from the cursor: initially, and whenever the client falls behind the live events.

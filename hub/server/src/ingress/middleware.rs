@@ -407,25 +407,10 @@ pub fn truncated(path: &str) -> &str {
     &path[..path.floor_char_boundary(PATH_LOGGED_BYTES_MAX)]
 }
 
-/// Responds with 404 to a request that matches no route. If the previous release had the route, names its replacement.
+/// Responds with 404 to a request that matches no route.
 pub async fn unknown_path(uri: Uri) -> Response {
     let segments: Vec<&str> = uri.path().split('/').skip(1).collect();
     let problem = match segments[..] {
-        ["v1", "jobs", _, "recheck"] => {
-            Problem::new(Code::NotFound, "rechecks have been removed; run the job with `--verify` instead")
-        }
-        ["v1", "diff"] => Problem::new(
-            Code::NotFound,
-            "differences between states have been removed; list the events, or read a past state with `--at`",
-        ),
-        ["v1", "ledger", "accounts", _, "entries"] => Problem::new(
-            Code::NotFound,
-            "the list of an account's entries has been removed; use `/v1/ledger/statements?account=ID`",
-        ),
-        ["v1", "ledger", "trial-balance"] => Problem::new(
-            Code::NotFound,
-            "this operation has been removed; `forge audit verify` prints the trial balance",
-        ),
         ["v1", .., ""] => Problem::not_found(truncated(uri.path())).with_fix("remove the slash at the end"),
         ["v1", ..] => Problem::not_found(truncated(uri.path())).with_fix("look the operation up at /docs"),
         _ => Problem::not_found(truncated(uri.path())),

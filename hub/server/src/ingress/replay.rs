@@ -5,6 +5,7 @@ use crate::ingress::response::{ApiError, json_line};
 use crate::ingress::state::RestState;
 use crate::ingress::view::state_at;
 use crate::records::history::history_problem;
+use crate::storage::earlier;
 use crate::storage::past::{Moment, recorded};
 use axum::body::Body;
 use bytes::Bytes;
@@ -50,6 +51,8 @@ impl ReplayEnd {
 /// A replay in progress.
 pub struct Replay {
     world: World,
+    /// The events up to this one precede an upgrade, and are rendered without being applied.
+    horizon: EventIndex,
     exporter: Exporter,
     hub: Hub,
     batches: BoxStream<'static, Result<ReadBatch, ReadError>>,
@@ -76,12 +79,14 @@ impl Replay {
             Some(Err(error)) => return Err(history_problem(error).into()),
             None => 0,
         };
-        let world = match preceding_events {
+        let horizon = hub.horizon();
+        let world = match preceding_events.max(horizon.0) {
             0 => World::default(),
+            _ if end.index() <= horizon => World::default(),
             last => Arc::unwrap_or_clone(state_at(&rest.past, project, user, Moment::Event(EventIndex(last))).await?),
         };
         let exporter = Exporter::new(from, end.index());
-        Ok(Replay { world, exporter, hub: hub.clone(), batches: batches.boxed(), end })
+        Ok(Replay { world, horizon, exporter, hub: hub.clone(), batches: batches.boxed(), end })
     }
 
     /// Applies the next batch, or returns `None` at the end.
@@ -91,7 +96,12 @@ impl Replay {
             Ok(read) => read,
             Err(error) => return Some(Err(error)),
         };
-        if let Err(error) = self.exporter.fold(&mut self.world, recorded(&read), self.hub.adapters()) {
+        if read.batch.last() <= self.horizon {
+            match earlier::render(&self.hub, &read, |_| true).await {
+                Ok(events) => self.exporter.add(&read.batch, read.head.digest, events),
+                Err(error) => return Some(Err(error)),
+            }
+        } else if let Err(error) = self.exporter.fold(&mut self.world, recorded(&read), self.hub.adapters()) {
             return Some(Err(ReadError::Unsupported { reason: error.to_string() }));
         }
         // Avoid starving other requests on this thread.

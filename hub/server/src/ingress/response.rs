@@ -1,12 +1,9 @@
 //! Response builders: JSON bodies, problems, and conditional and range responses.
 
-use crate::handle::{Hub, horizon};
-use crate::records::history::before_upgrade;
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::response::sse::{self, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
-use forge_api::blob::WARNING_HEADER;
 use forge_api::{Code, Problem};
 use forge_event::EventIndex;
 use forge_projections::{CommandError, FieldFault, Rejection};
@@ -93,16 +90,6 @@ impl IntoResponse for ApiError {
         response.extensions_mut().insert(*self.0);
         response
     }
-}
-
-/// Adds a warning to a response that should cover the events after `after`, if an upgrade has made some of them unreadable.
-pub fn with_upgrade_warning(mut response: Response, hub: &Hub, after: EventIndex) -> Response {
-    if let Some(handover) = horizon::upgrade(hub.log().as_ref()).filter(|handover| after < handover.last()) {
-        let reason = before_upgrade(handover.last(), handover.version.release);
-        let text = format!("{reason}, and are not shown; that release can serve them from an export of the log");
-        set_header(response.headers_mut(), HeaderName::from_static(WARNING_HEADER), &text);
-    }
-    response
 }
 
 /// Builds a response with a JSON body.

@@ -4,6 +4,8 @@ use super::NodeError;
 use super::config::{ConfigError, NodeFile};
 use crate::handle::committed;
 use crate::ingress::RestCa;
+use crate::retired::RetiredJobs;
+use forge_event::NodeId;
 use forge_log::files::{Files, RealFiles, private_folder, sync_folder};
 use forge_log::{OpenError, POISON_FILE, VersionError};
 use forge_projections::Incompatible;
@@ -169,9 +171,25 @@ pub fn check(dir: &Path) -> Result<(), DataDirError> {
 
 /// Checks that a release with the cluster format `format` (the version of the stored data) can open the data directory,
 /// or convert it. Call this before opening any database, because opening one modifies it.
-pub(super) fn check_version(dir: &Path, format: u8) -> Result<(), OpenError> {
+///
+/// If an earlier release has left the directory without handing it over, as after a crash, this catches up with its
+/// log. That needs the cluster's only voter, unless `is_recovery` says that the node is about to become that.
+pub(super) async fn check_version(dir: &Path, node: NodeId, format: u8, is_recovery: bool) -> Result<(), OpenError> {
     let files: Arc<dyn Files> = Arc::new(RealFiles::new(dir.join(LOG_DIR)));
-    let Some(found) = forge_log::check_version(&files, format)? else { return Ok(()) };
+    let found = match forge_log::check_version(&files, format) {
+        Err(VersionError::NotHandedOver { found, own }) if forge_event::applies_format(format, found.format) => {
+            let options = forge_log::Options::production(node, dir.join(LOG_DIR));
+            let machine = || RetiredJobs::open(dir).map(committed::CommittedWorld::new);
+            return match forge_log::catch_up(options, found, is_recovery, machine).await {
+                Ok(true) => Ok(()),
+                Ok(false) => Err(VersionError::NotHandedOver { found, own }.into()),
+                Err(error) if error.kind() != std::io::ErrorKind::Other => Err(OpenError::Store(error)),
+                Err(error) => Err(VersionError::CannotImport { found, reason: error.to_string() }.into()),
+            };
+        }
+        checked => checked?,
+    };
+    let Some(found) = found else { return Ok(()) };
     let Some(mut snapshot) = forge_log::newest_snapshot(&files).map_err(OpenError::Store)? else { return Ok(()) };
     let Err(error) = committed::load_as(&mut snapshot, format) else { return Ok(()) };
     match error.downcast::<Incompatible>() {

@@ -153,7 +153,8 @@ impl Node {
         let node = file.node(dir)?;
         data_dir::check(dir)?;
         data_dir::end_joining(dir)?;
-        data_dir::check_version(dir, file.cluster_format())
+        data_dir::check_version(dir, node, file.cluster_format(), false)
+            .await
             .map_err(|source| NodeError::Log { dir: dir.to_owned(), source })?;
         if recover::is_unfinished(dir) {
             return Err(NodeError::Recovering(dir.to_owned()));

@@ -54,7 +54,7 @@ impl OfflineLog {
     /// # Errors
     /// If the node is running, or its log cannot be opened or replayed in time.
     pub async fn open(node: NodeId, dir: &Path) -> Result<OfflineLog, OfflineError> {
-        check_version(dir, forge_event::CLUSTER_FORMAT)?;
+        check_version(dir, node, forge_event::CLUSTER_FORMAT, super::recover::is_unfinished(dir)).await?;
         let committed = Arc::new(CommittedWorld::new(RetiredJobs::open(dir).map_err(OpenError::Store)?));
         let (_links, inbox) = mpsc::channel(1);
         let options = Options::production(node, dir.join(LOG_DIR));

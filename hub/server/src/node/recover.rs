@@ -14,7 +14,7 @@ use crate::handle::committed::CommittedWorld;
 use crate::storage::blobs::{self, BlobDir};
 use forge_event::{ClusterRecovered, EventIndex, Fact, NodeId, Timestamp};
 use forge_log::files::rewrite;
-use forge_log::{OpenError, Options, POISON_FILE, make_sole_voter};
+use forge_log::{OpenError, Options, POISON_FILE, VersionError, make_sole_voter};
 use forge_network::{Identity, IdentityError, JoinTransport, QuicTransport};
 use forge_projections::World;
 use futures::future::join_all;
@@ -144,22 +144,35 @@ async fn make_only_member(
     let node = file.node(dir)?;
     let addresses = file.addresses()?;
     let identity = Arc::new(Identity::load(&dir.join(IDENTITY_FILE))?);
-    let offline = OfflineLog::open(node, dir).await?;
+    let mark = dir.join(MARK_FILE);
+    let was_interrupted = *has_changed_log;
+    let mut begin = || {
+        *has_changed_log = true;
+        set_mark(&mark).map_err(|source| RecoverError::File { path: mark.clone(), source })
+    };
+    let offline = match OfflineLog::open(node, dir).await {
+        // An earlier release's log can be taken over by one node, but only once the recovery is certain.
+        Err(OfflineError::Log(OpenError::Version(VersionError::NotHandedOver { found, own })))
+            if force && forge_event::applies_format(own.format, found.format) =>
+        {
+            begin()?;
+            OfflineLog::open(node, dir).await?
+        }
+        opened => opened?,
+    };
     let mut others = offline.committed.read(SeedNode::all);
     others.retain(|other| other.node != node);
     let is_alone = offline.is_sole_voter();
     offline.log.shutdown_with_snapshot().await;
     drop(offline);
-    if is_alone && !*has_changed_log && !had_storage_failure && !force {
+    if is_alone && !was_interrupted && !had_storage_failure && !force {
         return Err(RecoverError::NothingLost(node));
     }
     let live = if force { Vec::new() } else { reachable(identity, file.listen.peers, &others).await? };
     if !live.is_empty() {
         return Err(RecoverError::OthersLive(live));
     }
-    let mark = dir.join(MARK_FILE);
-    set_mark(&mark).map_err(|source| RecoverError::File { path: mark, source })?;
-    *has_changed_log = true;
+    begin()?;
     let made = make_sole_voter(Options::production(node, dir.join(LOG_DIR)), addresses.peers).await;
     made.map_err(|error| OfflineError::Log(OpenError::Store(error)))?;
 

@@ -158,7 +158,7 @@ pub async fn restore(
     Ok(Restored { node, removed, incarnation, hub, objects_missing, had_object_store })
 }
 
-/// Checks that the backup has this release's cluster format, or one that it imports.
+/// Checks that the backup has this release's cluster format, or an earlier one.
 fn check_format(backup: &Backup) -> Result<(), RestoreError> {
     let format = backup.manifest.format;
     if format == CLUSTER_FORMAT || forge_event::imports_format(CLUSTER_FORMAT, format) {

@@ -73,7 +73,7 @@ fn running_tasks(snapshot: &Snapshot, agent: AgentId, is_visible: &impl Fn(&Job)
 /// Returns the shards whose leases on an agent ended within the last [`EVENTS_MAX`] events, oldest first.
 async fn ended_leases(snapshot: &Snapshot, log: &History, agent: AgentId) -> Result<Vec<(JobId, Runs)>, Problem> {
     let upto = snapshot.index();
-    let mut after = EventIndex(upto.0.saturating_sub(EVENTS_MAX)).max(snapshot.hub.horizon());
+    let mut after = EventIndex(upto.0.saturating_sub(EVENTS_MAX)).max(snapshot.hub.log().pruned());
     let mut batches = log.read(after, Search::default());
     let mut ended = Vec::new();
     while after < upto {

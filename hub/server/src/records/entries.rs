@@ -8,8 +8,10 @@ use super::history::{History, IndexKey, PAGE_EVENTS_MAX, Scan, Search, past_prob
 use crate::storage::past::{Completion, Moment, PastError, PastStates};
 use forge_api::event::type_matches;
 use forge_api::ledger::LedgerEntry;
+use forge_api::page::LIMIT_MAX;
 use forge_api::{Problem, text};
 use forge_event::{Event, EventBatch, EventIndex, JobId, ProjectId, Timestamp, UserId};
+use forge_log::ReadError;
 use forge_projections::export::{self, EventPlace, Exported};
 use forge_projections::ledger::Account;
 use forge_projections::{World, job_of};
@@ -49,8 +51,25 @@ impl Entries {
         match self.past.state_at(self.project, self.user, moment).await {
             Ok(world) => Ok(self.cursor_in(&world)),
             Err(PastError::BeforeStart { .. }) => Ok(Cursor::default()),
+            Err(PastError::Unreadable(ReadError::OtherFormat { .. })) => self.walk_back_to(time).await,
             Err(error) => Err(past_problem(error)),
         }
+    }
+
+    /// Like [`Entries::cursor_before`], for a time before the last upgrade, of which there is no state. The balance
+    /// follows from that at the upgrade and from the entries in between.
+    async fn walk_back_to(&self, time: Timestamp) -> Result<Cursor, Problem> {
+        let upgrade = Moment::Event(self.snapshot.hub.horizon());
+        let mut cursor =
+            self.cursor_in(&*self.past.state_at(self.project, self.user, upgrade).await.map_err(past_problem)?);
+        while cursor.upto.is_some() {
+            let entries = self.read(&mut cursor, None, LIMIT_MAX).await?;
+            if let Some(last) = entries.iter().find(|entry| text::time(&entry.at).is_ok_and(|at| at < time)) {
+                let balance = text::read_signed_credits(&last.balance).unwrap_or_default();
+                return Ok(Cursor { upto: Some(EventIndex(last.index)), balance });
+            }
+        }
+        Ok(cursor)
     }
 
     fn cursor_in(&self, world: &World) -> Cursor {

@@ -4,7 +4,8 @@
 //! and event types that it mentions are stored in the local database ([`Kv`]). Segments that have not been indexed yet
 //! are always read.
 
-use crate::handle::{Hub, horizon};
+use crate::handle::Hub;
+use crate::storage::earlier;
 use crate::storage::kv::Kv;
 use crate::storage::past::PastError;
 use crate::telemetry::metrics::Metrics;
@@ -12,10 +13,11 @@ use forge_api::event::type_matches;
 use forge_api::remedy::Suggestion;
 use forge_api::{Code, Problem};
 use forge_event::limits::SEGMENT_EVENTS;
-use forge_event::{Event, EventBatch, EventIndex, JobId, ProjectId, ProviderId, Release};
+use forge_event::{Event, EventBatch, EventIndex, JobId, ProjectId, ProviderId};
 use forge_log::{Log, ReadBatch, ReadError, SealedSegment};
 use forge_projections::export::Exported;
 use forge_projections::job_of;
+use forge_projections::ledger::Books;
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
 use std::collections::{BTreeSet, VecDeque};
@@ -24,6 +26,7 @@ use std::io;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::OnceCell;
 use tokio::time::Instant;
 use tracing::warn;
 
@@ -100,23 +103,36 @@ pub struct History {
     hub: Hub,
     /// The index of segments. Without it, every search scans the whole log.
     kv: Option<Arc<Kv>>,
+    /// What projects had spent before the cluster's format kept daily totals.
+    early_spending: Arc<OnceCell<Books>>,
 }
 
 impl History {
     /// Returns a reader of the log that uses the segment index in `kv`, if there is one.
     pub fn new(hub: Hub, kv: Option<Arc<Kv>>) -> History {
-        History { hub, kv }
+        History { hub, kv, early_spending: Arc::default() }
+    }
+
+    /// Returns what projects have spent up to the event `last`, after which the state has daily totals. The first call
+    /// reads that part of the log, and finishes even if its caller gives up.
+    ///
+    /// # Errors
+    /// If the log cannot be read.
+    pub async fn early_spending(&self, last: EventIndex) -> Result<Books, Problem> {
+        let History { hub, early_spending, .. } = self.clone();
+        let add_up = async move { early_spending.get_or_try_init(|| earlier::spending(&hub, last)).await.cloned() };
+        let added = tokio::spawn(add_up).await.map_err(|_| Problem::new(Code::Internal, Code::Internal.example()))?;
+        added.map_err(|error| history_problem(&error))
     }
 
     /// Streams the log's batches, from the one that contains the event after `after` to the end, skipping archive
-    /// segments that do not match `search`. Fails if that event cannot be read because it has been pruned or precedes
-    /// an upgrade.
+    /// segments that do not match `search`. Fails if that event has been pruned.
     pub fn read(&self, after: EventIndex, search: Search) -> BoxStream<'static, Result<ReadBatch, ReadError>> {
         let reader =
             HistoryReader { log: self.hub.log().clone(), ranges: self.event_ranges(after, search), reading: None };
-        // `event_ranges` raises its start to the horizon, so a later start means that the requested events are gone.
+        // `event_ranges` skips what has been pruned, so a later start means that the requested events are gone.
         if after < reader.ranges.after {
-            return stream::iter([Err(horizon::error_at(&*reader.log, EventIndex(after.0 + 1)))]).boxed();
+            return stream::iter([Err(ReadError::Pruned { last: reader.ranges.after })]).boxed();
         }
         stream::unfold(Some(reader), |reader| async move {
             let mut reader = reader?;
@@ -131,8 +147,7 @@ impl History {
     /// Returns a page of matching events and, if more may follow, the last index that the page covers.
     ///
     /// `select` is given a batch and an index. It returns the batch's matching events, and may leave out those up to
-    /// that index. A descending list ends at the oldest readable event, that is, where the log was last pruned or
-    /// upgraded.
+    /// that index. A descending list ends at the oldest readable event, that is, where the log was last pruned.
     ///
     /// # Errors
     /// If `select` fails, the log is unreadable, or an ascending page starts before the oldest readable event.
@@ -145,7 +160,7 @@ impl History {
         let log = self.hub.log();
         let mut ranges = self.event_ranges(scan.after, search);
         if !scan.descending && scan.after < ranges.after.min(scan.upto) {
-            return Err(history_problem(&horizon::error_at(log.as_ref(), EventIndex(scan.after.0 + 1))));
+            return Err(history_problem(&ReadError::Pruned { last: ranges.after }));
         }
         let mut found: Vec<Exported> = Vec::new();
         let mut read_count = 0;
@@ -195,12 +210,11 @@ impl History {
         Ok((found, None))
     }
 
-    /// Returns the ranges of events after `after` that may match `search`. Events that have been pruned or precede an
-    /// upgrade are left out.
+    /// Returns the ranges of events after `after` that may match `search`. Events that have been pruned are left out.
     pub fn event_ranges(&self, after: EventIndex, search: Search) -> EventRanges {
         let segments = self.hub.log().segments(after);
-        // Read the horizon after listing the segments, so that a concurrent prune cannot leave an unnoticed gap.
-        let after = after.max(self.hub.horizon());
+        // Ask this after listing the segments, so that a concurrent prune cannot leave an unnoticed gap.
+        let after = after.max(self.hub.log().pruned());
         EventRanges::new(self.kv.clone(), search, after, segments)
     }
 }
@@ -218,7 +232,11 @@ pub fn history_problem(error: &ReadError) -> Problem {
             .with("pruned_index", last.0)
             .with_fix(format!("start after event {last}; earlier events are in the operator's exports")),
         ReadError::OtherFormat { last, version } => {
-            Problem::new(Code::HistoryBeforeUpgrade, before_upgrade(*last, version.release))
+            let detail = format!(
+                "only release {} can replay the events up to {last}, which precede an upgrade",
+                version.release
+            );
+            Problem::new(Code::HistoryBeforeUpgrade, detail)
                 .with("last_index", last.0)
                 .with("release", version.release.to_string())
                 .with_remedies(vec![Suggestion::serve_export(version.release)])
@@ -243,11 +261,6 @@ pub fn past_problem(error: PastError) -> Problem {
         PastError::Failed => Problem::new(Code::Internal, Code::Internal.example()),
         PastError::Unreadable(error) => history_problem(&error),
     }
-}
-
-/// Says which events an upgrade has made unreadable.
-pub fn before_upgrade(last: EventIndex, release: Release) -> String {
-    format!("events up to {last} were written by release {release}, before an upgrade")
 }
 
 /// An iterator over the ranges of event indices that a search has to read, in ascending order. The last range is
@@ -341,7 +354,7 @@ impl HistoryReader {
 }
 
 /// Indexes segments as they are sealed and forgets them as they are pruned, until the log shuts down.
-pub async fn index(History { hub, kv }: History, metrics: Arc<Metrics>) {
+pub async fn index(History { hub, kv, .. }: History, metrics: Arc<Metrics>) {
     let Some(kv) = &kv else { return };
     let mut count = hub.log().segment_count();
     loop {
@@ -352,10 +365,10 @@ pub async fn index(History { hub, kv }: History, metrics: Arc<Metrics>) {
         if let Err(error) = forgotten.map_err(io::Error::other).and_then(|forgotten| forgotten) {
             warn!(%error, "failed to remove pruned segments from the index");
         }
-        for segment in hub.log().segments(hub.horizon()) {
+        for segment in hub.log().segments(hub.log().pruned()) {
             // A failure is expected, and not logged, if the segment has been pruned meanwhile.
             if let Err(error) = index_segment(&hub, kv, segment).await
-                && segment.last() > hub.horizon()
+                && segment.last() > hub.log().pruned()
             {
                 warn!(%error, first = %segment.first(), "failed to index segment; searches will scan it in full");
             }
@@ -374,7 +387,7 @@ async fn index_segment(hub: &Hub, kv: &Arc<Kv>, segment: SealedSegment) -> io::R
         return Ok(());
     }
     let mut keys = BTreeSet::new();
-    let mut batches = hub.log().read(segment.first().max(EventIndex(hub.horizon().0 + 1)));
+    let mut batches = hub.log().read(segment.first().max(EventIndex(hub.log().pruned().0 + 1)));
     let mut started = Instant::now();
     while let Some(read) = batches.next().await {
         let read = read.map_err(io::Error::other)?;

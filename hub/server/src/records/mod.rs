@@ -10,6 +10,7 @@
 pub mod agent_tasks;
 pub mod archive;
 mod attempts;
+pub mod audit;
 pub mod blobs;
 pub mod convergence;
 pub mod entries;

@@ -78,7 +78,7 @@ pub fn is_confirmed(about: &About, mut world: World) -> bool {
 }
 
 /// Returns whether the facts that a receipt states about a job equal the `actual` ones from the log. Allows for
-/// receipts of release 0.3, which include the job's folder and lack `machines`.
+/// receipts of cluster format 3, which include the job's folder and lack `machines`.
 fn agree(stated: &JobFacts, actual: JobFacts) -> bool {
     let mut stated = stated.clone();
     hide_private_fields(&mut stated.request);

@@ -20,8 +20,9 @@ const SCRUB: TableDefinition<(), (u64, bool, u64, [u8; 32])> = TableDefinition::
 /// The index of the log's archive: one entry for each segment and each search key that the segment's events mention. A
 /// segment is identified by the index of its first event.
 const KEYS: TableDefinition<(u64, &str), ()> = TableDefinition::new("keys");
-/// Maps the first event of each fully indexed segment to its digest.
-const SEGMENTS: TableDefinition<u64, &[u8; 32]> = TableDefinition::new("segments");
+/// Maps the first event of each fully indexed segment to its digest. Before format 5, this table was called `segments`,
+/// and also listed segments of which only the events after an upgrade were indexed.
+const SEGMENTS: TableDefinition<u64, &[u8; 32]> = TableDefinition::new("whole_segments");
 
 /// How far the scrubber's latest pass has got.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

@@ -2,6 +2,7 @@
 
 pub mod backup;
 pub mod blobs;
+pub mod earlier;
 pub mod job_records;
 pub mod kv;
 pub mod past;

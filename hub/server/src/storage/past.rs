@@ -9,6 +9,7 @@ use crate::budget::{Budget, Class, Lane};
 use crate::handle::Hub;
 use crate::handle::committed;
 use crate::handle::horizon;
+use crate::storage::earlier;
 use forge_event::{EventBatch, EventIndex, ProjectId, Timestamp, UserId};
 use forge_log::{ReadBatch, ReadError, SnapshotBytes};
 use forge_projections::export::{Exported, Exporter};
@@ -307,23 +308,34 @@ impl PastStates {
             }
         }
         while let Some((&first, _)) = incomplete.first_key_value() {
-            let (before, _) = self.batch_with(project, user, first).await?;
-            let mut world = Arc::unwrap_or_clone(before);
+            // Events from before an upgrade cannot be replayed, so they get only the details that need no state.
+            let mut world = None;
+            if first > self.hub.horizon() {
+                world = Some(Arc::unwrap_or_clone(self.batch_with(project, user, first).await?.0));
+            }
             let mut batches = self.hub.log().read(first);
             // Continue this replay for as long as the next incomplete event is near. Otherwise, another cached state
             // may be a better starting point.
             let mut next = Some(first);
             while let Some(index) = next {
                 let read = batches.next().await.ok_or(ReadError::Incomplete { from: index })??;
-                let mut exporter = Exporter::new(index, read.batch.last());
-                let folded = exporter.fold(&mut world, recorded(&read), self.hub.adapters());
-                folded.map_err(|error| ReadError::Unsupported { reason: error.to_string() })?;
-                for replayed in exporter.take() {
+                let completed = match &mut world {
+                    Some(world) => {
+                        let mut exporter = Exporter::new(index, read.batch.last());
+                        let folded = exporter.fold(world, recorded(&read), self.hub.adapters());
+                        folded.map_err(|error| ReadError::Unsupported { reason: error.to_string() })?;
+                        exporter.take()
+                    }
+                    None => earlier::render(&self.hub, &read, |index| incomplete.contains_key(&index)).await?,
+                };
+                for replayed in completed {
                     if let Some(position) = incomplete.remove(&replayed.place.index) {
                         events[position] = replayed;
                     }
                 }
-                next = incomplete.keys().next().copied().filter(|next| next.0 <= world.head.events + NEAR_EVENTS);
+                let is_near = |next: &EventIndex| next.0 <= read.head.events + NEAR_EVENTS;
+                let is_alike = |next: &EventIndex| world.is_some() || *next <= self.hub.horizon();
+                next = incomplete.keys().next().copied().filter(|next| is_near(next) && is_alike(next));
                 // Avoid starving other requests on this thread.
                 tokio::task::yield_now().await;
             }

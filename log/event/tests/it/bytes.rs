@@ -102,10 +102,10 @@ fn unknown_event_and_unsupported_version_are_rejected() {
     let good = samples::batch();
     let empty = EventBatch { facts: Vec::new(), decisions: Vec::new(), ..good.clone() };
     let mut bytes = payload(&empty);
-    // Append one decision with an out-of-range type number.
+    // Append one decision with an out-of-range type number, which takes two bytes as a varint.
     let last = bytes.len() - 1;
     bytes[last] = 1;
-    bytes.extend_from_slice(&[Event::TYPES.len() as u8, 0, 0, 0, 0]);
+    bytes.extend_from_slice(&[Event::TYPES.len() as u8, 1, 0, 0, 0]);
     assert_eq!(decode_batch(&frame(CLUSTER_FORMAT, &bytes)).err(), Some(DecodeError::Malformed));
     let unsupported = codec::UnsupportedFormat { found: 99, supported: CLUSTER_FORMAT };
     assert_eq!(decode_batch(&frame(99, &payload(&good))).err(), Some(DecodeError::Format(unsupported)));

@@ -3,4 +3,5 @@
 mod bytes;
 mod failure_codes;
 mod golden;
+mod released;
 mod samples;

@@ -472,6 +472,9 @@ pub fn events() -> Vec<Event> {
         forge_event::AgentRetired { agent }.into(),
         forge_event::ProjectOpened { project: ProjectId(3), is_open: true }.into(),
         forge_event::KeyApproved { key: KeyId(9) }.into(),
+        forge_event::JobReplanned { job, adapter_version: 5 }.into(),
+        forge_event::FailuresConfirmed { job, agent, tasks: forge_event::Runs::one(17) }.into(),
+        forge_event::DisputeEnded { job, task: 17, outvoted: vec![agent] }.into(),
         forge_event::LineageRecorded {
             job,
             reused: Vec::new(),

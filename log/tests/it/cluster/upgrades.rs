@@ -1,12 +1,11 @@
 //! Handovers from one cluster format to the next.
 
-use super::read_error;
 use super::rig::{Cluster, DEADLINE, Node, SEGMENT_EVENTS, leader, within};
 use crate::machine::{BARRIER_SALT, frame};
 use forge_event::archive::Cursor;
 use forge_event::{CLUSTER_FORMAT, Digest, EventIndex, Head, NodeId, Version};
 use forge_log::files::{Files, RealFiles};
-use forge_log::{Appended, Handover, Log, ReadError, SnapshotReader, VersionError, check_version};
+use forge_log::{Appended, Handover, Log, SnapshotReader, VersionError, check_version};
 use forge_network::{LinkKind, Transport};
 use futures::TryStreamExt;
 use std::io;
@@ -69,10 +68,8 @@ async fn assert_upgraded(node: &Node, boundary: Head, head: Head) {
     let snapshot = node.log.snapshot_between(EventIndex(0), end).expect("list").expect("the handover snapshot");
     let snapshot = SnapshotReader::open(snapshot).expect("open");
     assert_eq!((snapshot.head(), snapshot.version().format), (boundary, OLD));
-    let error = read_error(node).await;
-    assert!(matches!(error, Some(ReadError::OtherFormat { last, .. }) if last == end), "{error:?}");
-    let newer: Vec<_> = node.log.read(EventIndex(end.0 + 1)).try_collect().await.expect("read the new format");
-    assert_eq!(newer.len() as u64, head.batches - boundary.batches);
+    let batches: Vec<_> = node.log.read(EventIndex(1)).try_collect().await.expect("read both formats");
+    assert_eq!(batches.len() as u64, head.batches);
 
     let parts = node.log.export(Digest::default(), EventIndex(1), EventIndex(head.events));
     let export = parts.try_collect::<Vec<_>>().await.expect("export").concat();
@@ -89,7 +86,7 @@ async fn assert_upgraded(node: &Node, boundary: Head, head: Head) {
 async fn single_node_is_handed_over_only_after_a_clean_shutdown() {
     let cluster = Cluster::new();
     let (node, head) = stopped_node(&cluster).await;
-    assert!(matches!(check(node.folder.path(), NEW + 1), Err(VersionError::TooOld { .. })));
+    assert!(matches!(check(node.folder.path(), NEW + 1), Ok(Some(Version::CURRENT))), "a format can be skipped");
 
     // The old build can resume as long as the new one has appended nothing, even after a snapshot.
     let node = restart(&cluster, node, NEW).await;

@@ -317,7 +317,7 @@ fn hostile_results_are_rejected() {
         assert_eq!(job.check(0, &result), bits, "{:.300}", format!("{result:?}"));
     }
     let bytes = honest.encode();
-    // The last five bytes are optional fields that the stored results of release 0.1 lack.
+    // The last five bytes are optional fields that the stored results of format 1 lack.
     for length in 0..bytes.len() - 5 {
         assert_eq!(Command.check_result(&job.spec, &job.plan.body, 0, &bytes[..length]), CHECK_DECODE);
     }

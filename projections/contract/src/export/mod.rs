@@ -56,3 +56,13 @@ pub struct Exported {
     pub chain: Option<(Digest, Digest)>,
     pub data: EventData,
 }
+
+impl Exported {
+    /// Adds the hashes of the event's batch, after which the log's hash is `head`.
+    #[must_use]
+    pub fn in_chain(self, batch: &EventBatch, head: Digest) -> Exported {
+        // Only the last event of a batch carries the head of the hash chain.
+        let is_last = self.place.index == batch.last_event();
+        Exported { chain: Some((batch.expected.digest, head)), head: is_last.then_some(head), ..self }
+    }
+}

@@ -23,7 +23,7 @@ const FEW_AGENTS_MAX: usize = 64;
 pub fn holds_back(world: &World, id: JobId) -> bool {
     let job = &world.jobs[id];
     let checks = world.verification.spot_checks();
-    if !checks.has_disputes() || job.has_next_stage() {
+    if !checks.has_disputes() || job.has_next_stage() || world.has_earlier_format() {
         return false;
     }
     let mut agents = BTreeSet::new();
@@ -57,7 +57,7 @@ pub fn hold_jobs(world: &mut World) {
 
 /// Lets the jobs that no longer have to wait go on, if the current event has closed a dispute.
 pub fn release_jobs(world: &mut World) {
-    if world.verification.spot_checks_mut().take_has_closed_dispute() {
+    if world.verification.spot_checks_mut().take_has_closed_dispute() && !world.has_earlier_format() {
         // The event is the cause of whatever `quarantine_unjudged` decides, unless the batch has a verdict.
         if world.verification.trust().last_evidence().is_none() {
             world.verification.trust_mut().note_evidence(world.batch.index);

@@ -24,7 +24,7 @@ use forge_event::{AgentId, AgentJoined, AgentQuarantined, JobId, ShardIndex, Tru
 
 /// Returns whether an agent's results count only once they are confirmed.
 pub fn is_distrusted(world: &World, agent: AgentId) -> bool {
-    world.verification.trust()[agent].is_suspect()
+    world.verification.trust()[agent].is_suspect() && !world.has_earlier_format()
 }
 
 /// Returns whether only an independent agent can confirm an agent's result for a shard. That is so if the agent is

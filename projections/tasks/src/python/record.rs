@@ -19,7 +19,7 @@ pub enum Status {
     Raised = 1,
     /// A JSON object with the `cause` and the `detail` of any other failure.
     Failed = 2,
-    /// Not a call, but a list of discarded files, which can end a value that release 0.1 has stored. Readers skip it.
+    /// Not a call, but a list of discarded files, which can end a value of cluster format 1. Readers skip it.
     Discarded = 3,
 }
 

@@ -26,7 +26,7 @@ pub enum Program {
 
 pub struct Workload {
     program: Program,
-    /// Whether agents upload what each task has written, like those of release 0.2, instead of attaching it.
+    /// Whether agents upload what each task has written, instead of attaching it.
     pub uploads: bool,
     pub task_count: usize,
     /// The mean duration of a task.

@@ -6,7 +6,7 @@ use super::{Breakage, Case, Mode, Program};
 use crate::rng::SimRng;
 use forge_event::{AgentId, AgentLost, DurationMs, JobId, LostReason};
 
-/// The most tasks that [`many_submissions`] may lose, for machines with 1 and with 4 CPUs. Release 0.3.0 lost as many.
+/// The most tasks that [`many_submissions`] may lose, for machines with 1 and with 4 CPUs.
 const SUBMISSIONS_LOST_MAX: [u64; 2] = [9, 24];
 
 /// What a scenario has measured, and the most that is acceptable.

@@ -41,8 +41,8 @@ struct Simulation {
     fleet: Fleet,
     after: Option<DurationMs>,
     owners: BTreeMap<JobId, Person>,
-    /// The agent of release 0.3, if there is one.
-    outdated: Option<AgentId>,
+    /// An agent that lacks the optional feature of stopping a task, if there is one.
+    unstoppable: Option<AgentId>,
     /// For each agent, the jobs for which tasks have been stopped there, and which have not started there since.
     promised: BTreeSet<(AgentId, JobId)>,
     run: Run,
@@ -62,7 +62,7 @@ pub fn run(seed: u64) -> Run {
     for _ in 0..rng.between(3, 6) {
         fleet.add_machine(*rng.pick(&[4, 8, 16]), true);
     }
-    let outdated = if rng.chance(300) { Some(fleet.add_machine(8, false)) } else { None };
+    let unstoppable = if rng.chance(300) { Some(fleet.add_machine(8, false)) } else { None };
 
     let mut arrivals = Vec::new();
     for project in projects {
@@ -76,7 +76,7 @@ pub fn run(seed: u64) -> Run {
     arrivals.sort_by_key(|(at, ..)| std::cmp::Reverse(*at));
 
     let (owners, promised, run) = Default::default();
-    let mut simulation = Simulation { seed, fleet, after, owners, outdated, promised, run };
+    let mut simulation = Simulation { seed, fleet, after, owners, unstoppable, promised, run };
     while let Some(now) = simulation.fleet.next_time().into_iter().chain(arrivals.last().map(|(at, ..)| *at)).min()
         && now < time(END_S)
     {
@@ -99,7 +99,7 @@ fn time(seconds: u64) -> Timestamp {
 impl Simulation {
     /// Lets the machines act on the hub's decisions, and checks them.
     fn check_step(&mut self) {
-        let Simulation { seed, after, outdated, ref owners, ref mut promised, ref mut run, .. } = *self;
+        let Simulation { seed, after, unstoppable, ref owners, ref mut promised, ref mut run, .. } = *self;
         let now = self.fleet.hub.world.at;
         self.fleet.receive(|fleet, event| match event {
             Event::ShardAssigned(e) => _ = promised.remove(&(e.agent, e.job)),
@@ -108,7 +108,7 @@ impl Simulation {
                 assert!(after.is_some_and(|after| waited >= after), "seed {seed}: {e:?} after only {waited:?}");
                 let lead = fleet.running[&e.lease()].started.since(fleet.waiting_since[&e.for_job]);
                 assert!(Some(lead) <= after, "seed {seed}: {e:?} stops a task that started when the job was overdue");
-                assert_ne!(Some(e.agent), outdated, "seed {seed}: the agent cannot stop a task");
+                assert_ne!(Some(e.agent), unstoppable, "seed {seed}: the agent cannot stop a task");
                 let shares = Shares::of(fleet, owners);
                 let is_allowed = shares.may_take(fleet.tasks[&e.job].cpus.into(), owners[&e.job], owners[&e.for_job]);
                 assert!(is_allowed, "seed {seed}: {e:?} is unfair, with {shares:#?}");
@@ -134,7 +134,7 @@ impl Simulation {
         let fleet = &self.fleet;
         let shares = Shares::of(fleet, &self.owners);
         for (job, _) in fleet.waiting().filter(|(job, _)| fleet.hub.world.at.since(fleet.waiting_since[job]) >= after) {
-            for &agent in fleet.machines.keys().filter(|agent| Some(**agent) != self.outdated) {
+            for &agent in fleet.machines.keys().filter(|agent| Some(**agent) != self.unstoppable) {
                 let lacking = f64::from(fleet.tasks[&job].cpus) - f64::from(fleet.free_cpus(agent));
                 let overdue_at = fleet.waiting_since[&job].after(after);
                 let on_agent = fleet.running.iter().filter(|(_, it)| it.agent == agent && it.started <= overdue_at);

@@ -197,7 +197,10 @@ const SHARDS: &[Column<Shard>] = &[
     field!("HOST", host),
     column("ATTEMPTS", |shard| shard.attempts.len().to_string()),
     field!("FAILED", failed_attempts),
-    wide(column("STARTED", |shard| text(&shard.attempts.last().map(|attempt| &attempt.started_at)))),
+    wide(column("STARTED", |shard| text(&shard.own_attempt().map(|attempt| &attempt.started_at)))),
+    wide(column("CHECKED BY", |shard| {
+        text(&shard.checks().map(|check| check.agent.clone()).reduce(|a, b| a + " " + &b))
+    })),
 ];
 
 pub async fn run(session: &Session, mut verb: Verb) -> CommandResult {

@@ -140,7 +140,7 @@ class _Loader(_remote.Loader):
 
     def find_class(self, module: str, name: str) -> Any:
         if (module, name) == (_replica.__name__, "make_jitted"):
-            # Release 0.1 stored numba's functions in this way.
+            # Format 1 stores numba's functions in this way.
             return lambda kind, state: kind(state["py_func"], state["locals"], state["targetoptions"])
         found = super().find_class(module, name)
         return self._substitutes.get(id(found), found)

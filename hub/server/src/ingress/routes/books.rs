@@ -12,7 +12,7 @@ use forge_api::page::{Page, PageParams};
 use forge_api::{Problem, text};
 use forge_event::{AgentId, ProviderId, UserId};
 use forge_projections::World;
-use forge_projections::ledger::{Day, EarningsSums, SpendingSums};
+use forge_projections::ledger::{Books, Day, EarningsSums, SpendingSums};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -23,7 +23,8 @@ const AGENT_BITS: u32 = 44;
 /// Lists a provider's earnings by day and agent, newest first.
 ///
 /// The rows say nothing about clients or their jobs. Only a provider's newest 5,000 rows name their agents, and older
-/// rows are summed by day. Earnings from before an upgrade from release 0.3 are summed under the day of the upgrade.
+/// rows are summed by day. Earnings from before cluster format 4 are summed under the day on which the cluster
+/// was upgraded to it.
 #[utoipa::path(get, path = "/v1/providers/{id}/earnings", operation_id = "listEarnings", tag = "providers",
     params(("id" = String, Path),
         ("by" = Option<String>, Query, description = "`agent` (the default) for a row per day and agent, or `day` to sum the agents"),
@@ -80,7 +81,7 @@ pub async fn held(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 
 /// Lists a project's spending by day or by user, newest first.
 ///
-/// The totals include jobs that have been deleted, but not spending from before release 0.4. To see the spending of
+/// The totals include jobs that have been deleted. To see the spending of
 /// each job, list the jobs: their `credits.spent` add up to the `charged` of these rows.
 #[utoipa::path(get, path = "/v1/ledger/spending", operation_id = "listSpending", tag = "ledger",
     params(("by" = Option<String>, Query, description = "`day` (the default) or `user`"),
@@ -93,9 +94,16 @@ pub async fn spending(request: ApiRequest) -> ApiResult {
     let is_by_day = grouping(&request, &["day", "user"])? == "day";
     let period = period(&request)?;
     let view = request.view().await?;
+    let before_books = view.read(|world| world.cluster.versions().before_books().cloned());
+    let before_books = before_books.filter(|upgrade| period.start <= Day::of(upgrade.at));
+    let early = match &before_books {
+        Some(upgrade) => request.rest.history.early_spending(upgrade.last).await?,
+        None => Books::default(),
+    };
     let mut response = view.respond(|world| {
         let mut rows: BTreeMap<(Option<Day>, Option<UserId>), SpendingSums> = BTreeMap::new();
-        for (day, user, sums) in world.ledger.books().spending(project).filter(|(day, ..)| period.contains(day)) {
+        let all = early.spending(project).chain(world.ledger.books().spending(project));
+        for (day, user, sums) in all.filter(|(day, ..)| period.contains(day)) {
             *rows.entry(if is_by_day { (Some(day), None) } else { (None, user) }).or_default() += sums;
         }
         let key =
@@ -104,7 +112,14 @@ pub async fn spending(request: ApiRequest) -> ApiResult {
         let page = page.map(|(row, sums)| (key(row), books::spending(world, row.0, row.1, sums)));
         Ok(paging.page_of(page, world.head.events))
     })?;
-    if let Some(warning) = view.read(|world| books::spending_warning(world, period.start)) {
+    if let Some(upgrade) = before_books
+        && request.hub().log().pruned().0 > 0
+    {
+        let warning = format!(
+            "these totals leave out what was spent before {} in events that have been pruned; for that, list the \
+             spending by job",
+            upgrade.at
+        );
         set_header(response.headers_mut(), HeaderName::from_static(WARNING_HEADER), &warning);
     }
     Ok(response)

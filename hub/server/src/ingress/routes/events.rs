@@ -1,6 +1,5 @@
 //! Events, as pages or as server-sent event streams.
 
-use crate::handle::horizon;
 use crate::ingress::event_stream::{self, EventFilter, EventStream};
 use crate::ingress::pagination::{Direction, PageRequest};
 use crate::ingress::request::ApiRequest;
@@ -13,6 +12,7 @@ use forge_api::event::{LogEntry, WITHOUT_REPLAY};
 use forge_api::page::PageParams;
 use forge_api::{Problem, page};
 use forge_event::{EventIndex, JobId, Permission};
+use forge_log::ReadError;
 
 /// The value of `after` that stands for the latest event.
 const NOW: &str = "now";
@@ -79,13 +79,6 @@ async fn respond(request: ApiRequest, view: View, filter: EventFilter, start: Ev
         Some("terminal") => true,
         Some(_) => return Err(Problem::bad_parameter("until", "expected `terminal`").into()),
     };
-    if request.accepts("application/x-ndjson") {
-        return Err(Problem::bad_parameter(
-            "Accept",
-            "NDJSON has been removed from the event list; request JSON, or export the log",
-        )
-        .into());
-    }
     if request.accepts("text/event-stream") {
         if view.is_past() {
             return Err(Problem::bad_parameter(
@@ -118,30 +111,20 @@ async fn respond(request: ApiRequest, view: View, filter: EventFilter, start: Ev
     }
     let (data, next_page_cursor) = event_stream::page(&request.rest, &view, &filter, scan).await?;
 
-    // The events up to `skipped_upto` are unreadable, because they were pruned or precede an upgrade. Tell the client,
-    // with an error if nothing else is left of the job, and otherwise in the headers.
-    let log = request.hub().log().as_ref();
-    let pruned_upto = if filter.job.is_some() && horizon::upgrade(log).is_none() { skipped_upto } else { None };
-    let is_first_page = !paging.descending && paging.after.is_none();
-    if data.is_empty()
-        && is_first_page
-        && let Some(last) = skipped_upto
-        && let Some(job) = filter.job
+    // Tell the client if some of a job's events have been pruned: with an error if none is left, because an empty list
+    // would say that there were none, and otherwise in the headers.
+    let pruned_upto = skipped_upto.filter(|_| filter.job.is_some());
+    if let Some(last) = pruned_upto
+        && data.is_empty()
+        && !paging.descending
+        && paging.after.is_none()
     {
-        let ended = view.read_with(&[job], |world| world.jobs.get(job)?.ended)?;
-        // An empty list would wrongly say that the job had no events.
-        if pruned_upto.is_some() || ended.is_some_and(|ended| ended <= last) {
-            return Err(history_problem(&horizon::error_at(log, last)).into());
-        }
+        return Err(history_problem(&ReadError::Pruned { last }).into());
     }
-    let has_oldest_events = is_first_page || (paging.descending && next_page_cursor.is_none());
     let data = data.iter().map(|event| filter.entry(event)).collect();
     let next_page_token = next_page_cursor.map(|last| paging.token(last.0));
     let page = page::Page { data, next_page_token, as_of_index: as_of_index.0 };
     let mut response = response::json(StatusCode::OK, &page);
-    if skipped_upto.is_some() && has_oldest_events {
-        response = response::with_upgrade_warning(response, request.hub(), start);
-    }
     response.headers_mut().extend(pruned_upto.map(|last| (response::PRUNED_INDEX, HeaderValue::from(last.0))));
     Ok(view.mark(response::with_log_index(response, as_of_index)))
 }
@@ -159,17 +142,12 @@ fn follow(
     let resumed = resumed.map(str::parse::<u64>).transpose();
     let resumed = resumed.map_err(|_| Problem::bad_parameter("Last-Event-ID", "expected a log index"))?.map(EventIndex);
     let requested = if resumed.is_some() { resumed } else { after(request, view)? };
-    let after = match horizon::upgrade(request.hub().log().as_ref()) {
-        // An upgrade makes every client reconnect, so the stream reports a gap instead of failing.
-        Some(_) => requested.unwrap_or(start).max(start),
-        None => first_after(request, requested, start)?.0,
-    };
+    let (after, _) = first_after(request, requested, start)?;
     let mut follow = EventStream::new(request, filter, after, until_terminal)?;
     if request.parameter("after") == Some(NOW) {
         follow.announce_position();
     }
-    let response = response::server_sent_events(follow.frames());
-    Ok(response::with_upgrade_warning(response, request.hub(), after))
+    Ok(response::server_sent_events(follow.frames()))
 }
 
 /// Works out where a listing or stream begins. Returns the index of the event to start after, which is at least
@@ -177,19 +155,17 @@ fn follow(
 /// skipped. Unreadable events are skipped only if the caller has not `requested` a position.
 ///
 /// # Errors
-/// 410 if events after the requested position have been pruned, or precede an upgrade.
+/// 410 if events after the requested position have been pruned.
 fn first_after(
     request: &ApiRequest,
     requested: Option<EventIndex>,
     start: EventIndex,
 ) -> Result<(EventIndex, Option<EventIndex>), ApiError> {
     let after = requested.unwrap_or(start).max(start);
-    let last_unreadable = request.hub().horizon();
+    let last_unreadable = request.hub().log().pruned();
     match requested {
         _ if after >= last_unreadable => Ok((after, None)),
-        Some(_) => {
-            Err(history_problem(&horizon::error_at(request.hub().log().as_ref(), EventIndex(after.0 + 1))).into())
-        }
+        Some(_) => Err(history_problem(&ReadError::Pruned { last: last_unreadable }).into()),
         None => Ok((last_unreadable, Some(last_unreadable))),
     }
 }

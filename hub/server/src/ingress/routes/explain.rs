@@ -1,6 +1,5 @@
 //! Explanations of why a job, shard or agent is in its current state.
 
-use super::shards::with_history_warning;
 use crate::bodies;
 use crate::ingress::event_stream::last_failure;
 use crate::ingress::request::ApiRequest;
@@ -37,8 +36,7 @@ pub async fn job(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 pub async fn shard(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let view = request.view().await?;
     let (job, shard) = view.shard(&request, &id)?;
-    let response = respond(&request, &view, &job, Some(shard)).await?;
-    Ok(with_history_warning(response, &request, job.get()))
+    respond(&request, &view, &job, Some(shard)).await
 }
 
 /// Responds with the explanation of a job or shard, including what its earlier attempts reported.

@@ -1,6 +1,6 @@
 //! Reading and exporting the replicated log, and the state digest.
 
-use crate::handle::{Hub, horizon};
+use crate::handle::Hub;
 use crate::ingress::pagination::{Direction, PageRequest};
 use crate::ingress::replay::{self, Replay, ReplayEnd};
 use crate::ingress::request::ApiRequest;
@@ -35,7 +35,7 @@ pub async fn read(request: ApiRequest) -> ApiResult {
     let view = request.view().await?;
     let end = view.index();
     let requested_from = request.parse_parameter("from", str::parse::<u64>)?;
-    let from = requested_from.unwrap_or(request.hub().horizon().0 + 1).max(1);
+    let from = requested_from.unwrap_or(request.hub().log().pruned().0 + 1).max(1);
     let to = request.parse_parameter("to", str::parse::<u64>)?.unwrap_or(u64::MAX).min(end.0);
     let (first, last) = paging.window(from, to, paging.limit as u64);
     let mut data = entries(&request, first, last).await?;
@@ -53,11 +53,7 @@ pub async fn read(request: ApiRequest) -> ApiResult {
     let next_page_token = if first > last || is_at_end { None } else { Some(paging.token(page_end)) };
 
     let page = Page { data, next_page_token, as_of_index: end.0 };
-    let mut response = response::json(StatusCode::OK, &page);
-    if requested_from.is_none() && first == from {
-        response = response::with_upgrade_warning(response, request.hub(), EventIndex(0));
-    }
-    Ok(view.mark(response::with_log_index(response, end)))
+    Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &page), end)))
 }
 
 /// Helps pagination past the gap of unused event indices that a disaster recovery leaves in the log. If `index` lies in
@@ -92,8 +88,8 @@ async fn entries(request: &ApiRequest, from: u64, to: u64) -> Result<Vec<LogEntr
 /// Exports this node's copy of the log for offline verification and replay.
 ///
 /// If the log has been pruned and `from` is omitted, the binary format begins with a snapshot of the state after the
-/// last pruned event. The binary format also contains a snapshot for each upgrade of the cluster. NDJSON covers only
-/// the events since the last upgrade.
+/// last pruned event. The binary format also contains a snapshot for each upgrade of the cluster. In NDJSON, the
+/// events from before the last upgrade lack their causes and `seq`.
 #[utoipa::path(get, path = "/v1/log/export", operation_id = "exportLog", tag = "log",
     extensions(("x-request-kind" = json!("long"))),
     params(("from" = Option<u64>, Query), ("to" = Option<u64>, Query, description = "Rounded down to the end of an event batch"),
@@ -112,13 +108,11 @@ pub async fn export(request: ApiRequest) -> ApiResult {
     };
     let log = request.hub().log();
     let requested_from = parse_index("from")?;
-    // Only the binary format can carry batches that this build cannot decode.
-    let is_decoded = request.parameter("format") == Some("ndjson");
-    let last_unavailable = if is_decoded { request.hub().horizon() } else { log.pruned() };
-    let from = EventIndex(requested_from.unwrap_or(last_unavailable.0 + 1));
+    let pruned = log.pruned();
+    let from = EventIndex(requested_from.unwrap_or(pruned.0 + 1));
     let to = EventIndex(parse_index("to")?.unwrap_or(end.0)).min(end);
-    if from.min(to) <= last_unavailable {
-        return Err(history_problem(&horizon::error_at(log.as_ref(), from.min(to))).into());
+    if from.min(to) <= pruned {
+        return Err(history_problem(&ReadError::Pruned { last: pruned }).into());
     }
     if from > to {
         return Err(
@@ -144,9 +138,6 @@ pub async fn export(request: ApiRequest) -> ApiResult {
     };
     let mut response = response::with_type(StatusCode::OK, content_type, body);
     response.headers_mut().insert(header::CONTENT_DISPOSITION, HeaderValue::from_static("attachment"));
-    if is_decoded && requested_from.is_none() {
-        response = response::with_upgrade_warning(response, request.hub(), EventIndex(0));
-    }
     Ok(view.mark(response::with_log_index(response, end)))
 }
 

@@ -3,6 +3,7 @@
 mod activity;
 mod agents;
 mod archive;
+mod audit;
 mod backup;
 pub(super) mod blob_download;
 mod blob_upload;
@@ -90,6 +91,7 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(result::show))
         .routes(routes!(archive::download))
         .routes(routes!(receipts::of_job))
+        .routes(routes!(audit::of_job))
         .routes(routes!(convergence::show))
         .routes(routes!(events::all))
         .routes(routes!(tasks::list, tasks::additions::add))

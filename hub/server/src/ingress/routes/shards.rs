@@ -2,14 +2,11 @@
 
 use crate::ingress::pagination::{Direction, PageRequest};
 use crate::ingress::request::ApiRequest;
-use crate::ingress::response::{self, ApiResult};
-use crate::records::FoundJob;
+use crate::ingress::response::ApiResult;
 use crate::records::shards::{self, Listing};
 use axum::extract::Path;
-use axum::response::Response;
 use forge_api::page::{Page, PageParams};
 use forge_api::shard::{Shard, ShardState};
-use forge_event::EventIndex;
 
 /// Lists the shards of a job that have been planned so far.
 ///
@@ -29,7 +26,7 @@ pub async fn list(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let view = request.view().await?;
     let job = view.job(&request, &id)?;
     let page = listing.page(&request, &request.rest.history, &job).await?;
-    Ok(with_history_warning(view.json(job.get().index(), &page), &request, job.get()))
+    Ok(view.json(job.get().index(), &page))
 }
 
 /// Returns a shard or task with all its attempts.
@@ -41,16 +38,5 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let view = request.view().await?;
     let (job, number) = view.shard(&request, &id)?;
     let shard = shards::one(&request, &request.rest.history, &job, number, request.audience()).await?;
-    Ok(with_history_warning(view.json(job.get().index(), &shard), &request, job.get()))
-}
-
-/// Adds a warning to `response` if some of the job's attempts may be missing, because they are read from the log and
-/// precede the cluster's last upgrade. A job with tasks gets no warning, because its attempts are stored outside the
-/// log.
-pub(super) fn with_history_warning(response: Response, request: &ApiRequest, job: FoundJob<'_>) -> Response {
-    if job.record.has_tasks() {
-        response
-    } else {
-        response::with_upgrade_warning(response, request.hub(), EventIndex(job.id.0))
-    }
+    Ok(view.json(job.get().index(), &shard))
 }

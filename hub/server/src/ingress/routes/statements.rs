@@ -1,19 +1,16 @@
 //! Statements of one account.
 
 use super::ledger::belongs;
-use crate::handle::horizon;
 use crate::ingress::pagination::{Direction, PageRequest};
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::ingress::view::View;
 use crate::records::entries::{Cursor, Entries};
-use crate::records::history::history_problem;
 use axum::http::StatusCode;
 use forge_api::ledger::Statement;
 use forge_api::page::LIMIT_MAX;
 use forge_api::{Code, Problem, text};
 use forge_event::{EventIndex, Permission, Timestamp};
-use forge_log::ReadError;
 use forge_projections::World;
 use forge_projections::ledger::Account;
 
@@ -26,17 +23,12 @@ const STATEMENT_ENTRIES_MAX: usize = 10_000;
 /// Without `limit`, a statement of more than 10,000 entries is rejected.
 #[utoipa::path(get, path = "/v1/ledger/statements", operation_id = "getStatement", tag = "ledger",
     params(("account" = Option<String>, Query, description = "Default: the project's available credits, or a provider key's payable credits"),
-        ("from" = Option<String>, Query, description = "Start of the period, as a date or timestamp. Default: the account's first entry since the log was last pruned or upgraded"),
+        ("from" = Option<String>, Query, description = "Start of the period, as a date or timestamp. Default: the account's first entry since the log was last pruned"),
         ("to" = Option<String>, Query, description = "End of the period (exclusive). Default: now"),
         ("limit" = Option<u32>, Query), ("page_token" = Option<String>, Query)),
     responses((status = 200, body = Statement)),
     security(("key" = ["read-statements"])))]
 pub async fn statement(request: ApiRequest) -> ApiResult {
-    if request.accepts("text/csv") {
-        return Err(
-            Problem::bad_parameter("Accept", "CSV has been removed as a format for statements; request JSON").into()
-        );
-    }
     let mut paging = PageRequest::parse(&request, &["account", "from", "to"], Direction::Descending)?;
     let from = request.parse_parameter("from", text::day_or_time)?;
     let to = request.parse_parameter("to", text::day_or_time)?.unwrap_or(Timestamp(u64::MAX));
@@ -47,7 +39,6 @@ pub async fn statement(request: ApiRequest) -> ApiResult {
         (None, None) => Account::ProjectAvailable(request.project()?),
     };
     let head = view.index();
-    check_not_upgraded(&request, from.unwrap_or(to).min(to))?;
     let source = entries_of(&request, &view, account);
     let mut cursor = match paging.after.zip(paging.balance) {
         Some((upto, balance)) => Cursor { upto: Some(EventIndex(upto)), balance },
@@ -79,23 +70,7 @@ pub async fn statement(request: ApiRequest) -> ApiResult {
         as_of_index: head.0,
     };
 
-    let mut response = response::json(StatusCode::OK, &statement);
-    if statement.next_page_token.is_none() && from.is_none() {
-        response = response::with_upgrade_warning(response, request.hub(), EventIndex(0));
-    }
-    Ok(view.mark(response::with_log_index(response, head)))
-}
-
-/// Checks that a period that starts at `time` lies after the last upgrade.
-///
-/// # Errors
-/// 410 if events at or after `time` have an earlier cluster format.
-fn check_not_upgraded(request: &ApiRequest, time: Timestamp) -> Result<(), Problem> {
-    let Some(handover) = horizon::upgrade(request.hub().log().as_ref()) else { return Ok(()) };
-    let previous = request.hub().read(|world| world.cluster.versions().previous().cloned());
-    let Some(previous) = previous.filter(|previous| time <= previous.at) else { return Ok(()) };
-    let problem = history_problem(&ReadError::OtherFormat { last: handover.last(), version: handover.version });
-    Err(problem.with_fix(format!("request a period that starts after {}", previous.at)))
+    Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &statement), head)))
 }
 
 /// Checks that the log still covers a period that starts at `time`.

@@ -1,10 +1,9 @@
 //! A read-only [`Log`] backed by an export file.
 
 use super::parts;
-use crate::handle::horizon;
 use bytes::Bytes;
 use forge_event::archive::Cursor;
-use forge_event::codec::decode_with_spans;
+use forge_event::codec::decode_up_to;
 use forge_event::{CLUSTER_FORMAT, EventIndex, Head, NodeId, Term};
 use forge_log::{
     AppendRejection, Appended, Fault, Handover, Log, MembershipError, NotReady, ReadBatch, ReadError, Role, RoleState,
@@ -19,17 +18,14 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// One part of an exported log, presented as a `Log` that can only be read. A part is the events between two upgrades
-/// of the cluster, preceded by a snapshot unless they start at the beginning of the log.
+/// An exported log, presented as a `Log` that can only be read.
 pub struct ExportedLog {
-    /// The snapshot that the part begins with, and its last event.
-    snapshot: Option<(Bytes, EventIndex)>,
-    /// Describes the upgrade with which the part begins, if `snapshot` was written in the previous cluster format.
-    handover: Option<Handover>,
-    /// The part's archive file, which holds the event batches after the snapshot.
-    file: Bytes,
-    /// For each batch, the index of its last event and the offset of its frame in the file.
-    batches: Arc<[(u64, usize)]>,
+    /// The snapshots between the parts of the export, and the one that it begins with, if any.
+    snapshots: Vec<(Handover, Bytes)>,
+    /// The event after which the export begins.
+    start: EventIndex,
+    /// The index of each batch's last event, and the batch's frame.
+    batches: Arc<[(u64, Bytes)]>,
     role: watch::Sender<Role>,
     /// The number of batches.
     applied: watch::Sender<u64>,
@@ -38,51 +34,40 @@ pub struct ExportedLog {
 }
 
 impl ExportedLog {
-    /// Indexes the part of `export` that ends at `end`.
+    /// Indexes `export` up to `end`.
     ///
     /// # Errors
-    /// Fails if the export is corrupt or has no such part.
+    /// Fails if the export is corrupt or has no part that ends there.
     pub fn open(export: &Bytes, end: Head) -> io::Result<ExportedLog> {
         let mut rest = &export[..];
+        let (mut snapshots, mut batches, mut start) = (Vec::new(), Vec::new(), None);
         loop {
             // If no part ends at `end`, the input runs out, and opening the empty file ends the loop with an error.
             let (snapshot, file) = parts::split_off(&mut rest)?;
+            if !snapshot.is_empty() {
+                let reader = SnapshotReader::open(snapshot)?;
+                snapshots
+                    .push((Handover { head: reader.head(), version: reader.version() }, export.slice_ref(snapshot)));
+            }
             let (mut cursor, header) = Cursor::open(file).map_err(io::Error::other)?;
             let mut head = header.before;
-            let mut batches = Vec::new();
+            let start = *start.get_or_insert(EventIndex(head.events));
             while let Some(batch) = cursor.skip(&file[cursor.offset()..]).map_err(io::Error::other)? {
                 head = batch.head;
-                batches.push((head.events, batch.offset));
+                batches.push((head.events, export.slice_ref(batch.frame)));
             }
             if head == end {
-                return ExportedLog::new(export.slice_ref(snapshot), export.slice_ref(file), batches);
+                return Ok(ExportedLog {
+                    role: watch::Sender::new(Role { term: 0, leader: None, state: RoleState::Learner }),
+                    applied: watch::Sender::new(batches.len() as u64),
+                    segments: watch::Sender::new(0),
+                    degraded: watch::Sender::new(false),
+                    batches: batches.into(),
+                    snapshots,
+                    start,
+                });
             }
         }
-    }
-
-    /// Wraps one part of an export. `snapshot` may be empty. `batches` has each batch's last event index and its offset
-    /// in `file`.
-    fn new(snapshot: Bytes, file: Bytes, batches: Vec<(u64, usize)>) -> io::Result<ExportedLog> {
-        let start = if snapshot.is_empty() {
-            None
-        } else {
-            let reader = SnapshotReader::open(&snapshot[..])?;
-            Some(Handover { head: reader.head(), version: reader.version() })
-        };
-        let snapshot = start.map(|start| (snapshot, start.last()));
-        // The snapshot counts as a handover only if another cluster format wrote it, that is, at an upgrade.
-        let handover = start.filter(|start| start.version.format != CLUSTER_FORMAT);
-        let batch_count = batches.len() as u64;
-        Ok(ExportedLog {
-            batches: batches.into(),
-            role: watch::Sender::new(Role { term: 0, leader: None, state: RoleState::Learner }),
-            applied: watch::Sender::new(batch_count),
-            segments: watch::Sender::new(0),
-            degraded: watch::Sender::new(false),
-            snapshot,
-            handover,
-            file,
-        })
     }
 }
 
@@ -151,8 +136,8 @@ impl Log for ExportedLog {
     }
 
     fn snapshot_between(&self, after: EventIndex, upto: EventIndex) -> io::Result<Option<SnapshotBytes>> {
-        let found = self.snapshot.clone().filter(|(_, last)| after < *last && *last <= upto);
-        Ok(found.map(|(bytes, _)| {
+        let found = self.snapshots.iter().rfind(|(point, _)| after < point.last() && point.last() <= upto);
+        Ok(found.cloned().map(|(_, bytes)| {
             let length = bytes.len() as u64;
             let reader: Box<dyn Read + Send> = Box::new(io::Cursor::new(bytes));
             reader.take(length)
@@ -160,11 +145,13 @@ impl Log for ExportedLog {
     }
 
     fn pruned(&self) -> EventIndex {
-        self.snapshot.as_ref().map_or(EventIndex(0), |(_, last)| *last)
+        self.start
     }
 
     fn handovers(&self) -> Vec<Handover> {
-        self.handover.into_iter().collect()
+        // A snapshot is a handover if the export ends in a later format. A frame starts with its format.
+        let format = self.batches.last().map(|(_, frame)| frame[0]);
+        self.snapshots.iter().map(|(point, _)| *point).filter(|point| Some(point.version.format) < format).collect()
     }
 
     fn purge(&self, _archived: EventIndex) -> BoxFuture<'static, Result<(), NotReady>> {
@@ -184,18 +171,15 @@ impl Log for ExportedLog {
     }
 
     fn read(&self, from: EventIndex) -> BoxStream<'static, Result<ReadBatch, ReadError>> {
-        if self.snapshot.is_some() && from <= self.pruned() {
-            return stream::iter([Err(horizon::error_at(self, from))]).boxed();
+        if self.start.0 > 0 && from <= self.start {
+            return stream::iter([Err(ReadError::Pruned { last: self.start })]).boxed();
         }
-        let file = self.file.clone();
         let batches = self.batches.clone();
         let first = batches.partition_point(|(last, _)| *last < from.0);
         let read = move |index: usize| {
-            let (_, start) = batches[index];
-            let decoded = decode_with_spans(&file[start..]);
-            let (batch, spans, length) =
-                decoded.map_err(|_| ReadError::Corrupt { what: format!("batch {}", index + 1) })?;
-            let frame = file.slice(start..start + length);
+            let frame = batches[index].1.clone();
+            let decoded = decode_up_to(CLUSTER_FORMAT, &frame);
+            let (batch, spans, _) = decoded.map_err(|_| ReadError::Corrupt { what: format!("batch {}", index + 1) })?;
             let head = batch.expected.after(&frame, batch.len());
             Ok(ReadBatch { batch, frame, spans, head })
         };

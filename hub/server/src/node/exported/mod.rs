@@ -21,7 +21,7 @@ use bytes::Bytes;
 use forge_adapters::Registry;
 use forge_api::key;
 use forge_dashboard::LoginLinks;
-use forge_event::{CLUSTER_FORMAT, KeyId, Scope};
+use forge_event::{KeyId, Scope};
 use forge_log::Log;
 use forge_network::{Identity, Transport};
 use forge_projections::World;
@@ -40,13 +40,13 @@ const SCOPES: [Scope; 6] =
 const DESCRIPTORS: u64 = 1024;
 
 /// Opens an export and returns the services that expose it, along with an API key. `world` must be the state obtained
-/// by verifying `file`. Only the part of the export that leads to this state is served.
+/// by verifying `file`. The export is served up to this state.
 ///
 /// # Errors
 /// Fails if the file is corrupt.
 pub async fn open(file: Bytes, mut world: World) -> std::io::Result<(Services, String)> {
     let log: Arc<dyn Log> = Arc::new(ExportedLog::open(&file, world.head)?);
-    let snapshot = committed::earliest_state(&*log, CLUSTER_FORMAT)?;
+    let snapshot = committed::earliest_state(&*log, world.cluster.versions().format())?;
     // Freeze time at the end of the log.
     let clock = Clock::stopped(world.at);
     let label = "export";

@@ -160,13 +160,12 @@ fn named_release_rejects_a_false_format_or_rules_version() {
 }
 
 #[test]
-fn format_only_advances_by_one_and_only_at_a_snapshot() {
+fn format_only_advances_and_only_at_a_snapshot() {
     let without_snapshot = Writer::with_one_batch().finish_with(|batch| batch.version = Version::with_format(NEW));
-    let skipped = upgraded().finish_with(|batch| batch.version = Version::with_format(NEW + 1));
     let mut writer = upgraded();
     writer.batch(|_| ());
     let reverted = writer.finish_with(|batch| batch.version = Version::CURRENT);
-    for export in [without_snapshot, skipped, reverted] {
+    for export in [without_snapshot, reverted] {
         assert_eq!(faults(&export), [Some(FaultCode::Upgrade); 2]);
     }
 }

@@ -35,7 +35,7 @@ pub async fn read(
     let ended = record.ended;
     let upto = found.index();
     let end = ended.map_or(upto.0, |ended| upto.0.min(ended.0 + AFTER_END_MAX));
-    let from = first_event(log, job, end).max(hub.horizon().0 + 1);
+    let from = first_event(log, job, end).max(hub.log().pruned().0 + 1);
     let mut history = AttemptHistory {
         job,
         shards,
@@ -138,6 +138,11 @@ impl AttemptHistory {
             Event::LeaseExpired(e) => self.end(&e.shards, e.attempt, at, RequeueReason::Expired),
             Event::LeaseRevoked(e) => self.end(&e.shards, e.attempt, at, reason_of(e.reason)),
             Event::ShardRequeued(e) => self.requeue(at, e),
+            Event::JobReplanned(_) => {
+                for lease in self.leases.values_mut().filter(|lease| lease.ended_at.is_none()) {
+                    (lease.ended_at, lease.reason) = (Some(at), Some(RequeueReason::Cancelled));
+                }
+            }
             _ => {}
         }
     }

@@ -18,7 +18,7 @@ use forge_event::codec::{frame, unframe};
 use forge_event::{AttemptNumber, ShardIndex};
 use forge_projections::jobs::Addition;
 use forge_projections::{EndedAttempt, Relabelling, RetiredChange, RetiredJob, TaskBlob, TaskRow};
-use redb::{Database, ReadableDatabase, ReadableTable, Table, TableDefinition, WriteTransaction};
+use redb::{Database, ReadableDatabase, ReadableTable, Table, TableDefinition, TableHandle, WriteTransaction};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::VecDeque;
@@ -64,6 +64,9 @@ const GARBAGE: TableDefinition<u64, ()> = TableDefinition::new("garbage");
 /// The summary of each large job's task results, as far as they have been counted. This is only a cache, which may lag
 /// or be missing.
 pub const TALLIES: TableDefinition<u64, &[u8]> = TableDefinition::new("tallies");
+
+/// The tables with which format 1 has indexed the jobs.
+const FORMAT_1_INDEX: [&str; 3] = ["by_class", "buckets", "classes"];
 
 pub type BlobKey = ([u8; 32], u64, u64);
 
@@ -129,14 +132,29 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
     parse(bytes).map_err(corrupt)
 }
 
-/// Creates the tables if the database is new, and returns the point in the log up to which the database is current.
+/// Creates the tables that the database lacks, indexes any jobs that it has, and returns the point in the log up to
+/// which it is current.
+///
+/// Format 1 has another index. That stays until the first [`write()`], because its release takes over again if the
+/// upgrade fails. That release does not update today's index, which is therefore rebuilt while both exist.
 pub fn prepare(database: &Database) -> io::Result<Position> {
-    let has_tables = database.begin_read().map_err(failure)?.list_tables().map_err(failure)?.next().is_some();
-    if has_tables {
+    let existing = Vec::from_iter(database.begin_read().map_err(failure)?.list_tables().map_err(failure)?);
+    let exists = |name: &str| existing.iter().any(|table| table.name() == name);
+    if exists(classes::CLASSES.name()) && !FORMAT_1_INDEX.into_iter().any(exists) {
         return position(database);
     }
     let (transaction, position) = begin(database)?;
-    drop(Tables::open(&transaction)?);
+    for table in [classes::BY_CLASS, classes::BUCKETS, classes::CLASSES] {
+        transaction.delete_table(table).map_err(failure)?;
+    }
+    let mut tables = Tables::open(&transaction)?;
+    for entry in tables.jobs.iter().map_err(failure)? {
+        // A corrupt record is left for the scrubber, so that it does not cost the node all the others.
+        if let Ok(record) = decode::<RetiredJob>(entry.map_err(failure)?.1.value()) {
+            tables.classes.add(&record)?;
+        }
+    }
+    drop(tables);
     commit(transaction, position)?;
     Ok(position)
 }
@@ -170,6 +188,9 @@ fn commit(transaction: WriteTransaction, position: Position) -> io::Result<()> {
 /// Applies those of `changes` that the database does not have yet, which brings it to `position`.
 pub fn write(database: &Database, position: Position, changes: &VecDeque<(u64, RetiredChange)>) -> io::Result<()> {
     let (transaction, stored) = begin(database)?;
+    for name in FORMAT_1_INDEX {
+        transaction.delete_table(TableDefinition::<(), ()>::new(name)).map_err(failure)?;
+    }
     let mut tables = Tables::open(&transaction)?;
     for (_, change) in changes.iter().filter(|(events, _)| *events > stored.head.events) {
         // A row, blob, addition or attempt registers its job as its own source, so that the data is purged once

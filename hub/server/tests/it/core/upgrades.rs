@@ -46,7 +46,7 @@ async fn job_that_the_next_release_cannot_continue_blocks_the_barrier() {
 #[tokio::test]
 async fn only_the_first_batch_after_an_import_records_it() {
     let mut world = state_at_barrier().await;
-    world.import(NEXT_FORMAT + 1).expect_err("a format cannot be skipped");
+    world.import(CLUSTER_FORMAT - 1).expect_err("a format cannot be lowered");
     world.import(NEXT_FORMAT).expect("import");
     for expected in [vec!["cluster.upgraded", "state.rooted"], Vec::new()] {
         let facts = vec![leader_started(NodeId(1), 2).into()];

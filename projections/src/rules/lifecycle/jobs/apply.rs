@@ -8,7 +8,7 @@
 
 use super::funding;
 use crate::adapter::{Adapters, Plan, Reliance};
-use crate::jobs::{JobState, Stage};
+use crate::jobs::{Job, JobState, Stage};
 use crate::rules::base::agents;
 use crate::rules::base::jobs::enforce_shard_quota;
 use crate::rules::execution;
@@ -22,7 +22,7 @@ use forge_event::{
 
 /// Adds a submitted job to the state.
 pub fn submitted(world: &mut World, by: Option<&RequestOrigin>, e: &JobSubmitted, adapters: &dyn Adapters) {
-    let adapter = adapters.adapter(&e.kind, e.adapter_version).expect("admitted with this adapter");
+    let adapter = Job::adapter_of(e, adapters);
     let price_version = world.ledger.prices().map_or(0, |table| table.version);
     // For each input, the name that its blob has now, if it has one.
     let input_names =

@@ -1,14 +1,25 @@
 //! Upgrades of the cluster format. A *barrier* is the last event batch in the old format, and an *import* converts the
 //! state to the new format.
 //!
-//! A build can fold only the batches of its own format, so it takes over from a snapshot of the previous format's last
-//! state. The batches on both sides of the boundary record the state's digests, which every node checks.
+//! A build takes over from a snapshot of the previous format's last state. The batches on both sides of the boundary
+//! record the state's digests, which every node checks.
+//!
+//! A crash leaves no such snapshot. From format 4 on, the new build then applies the remaining batches of the old format
+//! itself. So a change to `apply`, or to a kind's plans or prices, must leave those batches with the effect that they
+//! had. Where it cannot, [`World::has_earlier_format`] selects the old behaviour.
 
+pub(super) mod replanning;
+mod steps;
+
+use crate::adapter::Adapters;
 use crate::rejection::{Admitted, Rejection, ensure};
 use crate::world::World;
 use alloc::format;
 use alloc::string::String;
-use forge_event::{Event, EventBatch, EventIndex, JobId, LeaderStarted, NodeId, RELEASE, Term, UpgradeStarted};
+use forge_event::{
+    CLUSTER_FORMAT, ClusterUpgraded, Event, EventBatch, EventIndex, JobId, LeaderStarted, NodeId, RELEASE, Term,
+    UpgradeStarted,
+};
 
 /// Why this build cannot continue a log.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -22,6 +33,8 @@ pub enum Incompatible {
         "the log has an event batch of the old cluster format after the point at which an upgrade ended that format"
     )]
     AfterBarrier,
+    #[error("events of cluster format {batch} cannot be applied to a state of format {state}")]
+    Batch { batch: u8, state: u8 },
     #[error(
         "job {job} needs version {version} of the `{kind}` adapter, which this release does not have; let the job \
          finish, or cancel it, under the release that accepted it"
@@ -48,8 +61,25 @@ impl World {
         if !forge_event::imports_format(format, found) {
             return Err(Incompatible::Format { found, release: versions.release().into(), supported: format });
         }
-        migrate(self, format);
+        self.cluster.versions_mut().advance(format, EventIndex(self.head.events), self.at);
+        (found + 1..=format).for_each(|next| steps::convert_to(self, next));
         Ok(())
+    }
+
+    /// Returns whether the state is that of an earlier release, and has not been converted.
+    pub fn has_earlier_format(&self) -> bool {
+        self.cluster.versions().format() < CLUSTER_FORMAT
+    }
+
+    /// Returns whether the state has been converted, and no batch has followed.
+    pub(crate) fn is_import_unrecorded(&self) -> bool {
+        self.cluster.versions().unrecorded_import(EventIndex(self.head.events)).is_some()
+    }
+
+    /// Records that this build has applied the last batches of an earlier format, so that the state is not quite what
+    /// that format's release would have had.
+    pub fn mark_rebuilt(&mut self) {
+        self.cluster.versions_mut().mark_rebuilt();
     }
 
     /// Returns whether the last finished event batch is an upgrade's barrier, which is the last batch in the old
@@ -59,16 +89,15 @@ impl World {
     }
 }
 
-/// Makes the changes to the previous format's state that `#[serde(default)]` cannot express. Every node and every
-/// auditor runs this separately, so it must depend on nothing but the state.
-fn migrate(world: &mut World, format: u8) {
-    for project in alloc::vec::Vec::from_iter(world.tenants.project_ids()) {
-        for provider in alloc::vec::Vec::from_iter(world.scheduler.fleet().allowed_providers(project)) {
-            world.scheduler.fleet_mut().name_provider(provider, |id| &world.agents[id].capabilities);
-        }
+/// Applies a `cluster.upgraded` event, which adapts the unfinished jobs. [`World::import`] has done the rest.
+pub(super) fn upgraded(world: &mut World, e: &ClusterUpgraded, adapters: &dyn Adapters) {
+    if world.has_earlier_format() {
+        return;
     }
-    world.cluster.versions_mut().advance(format, EventIndex(world.head.events), world.at);
-    super::base::served_keys::infer_starters(world);
+    if e.previous_format <= 2 {
+        steps::continue_tasks_of_format_2(world, adapters);
+    }
+    replanning::stop_outdated_jobs(world, adapters);
 }
 
 /// Checks that an upgrade may start: none is under way, every unfinished job can continue, and the format is the next
@@ -95,9 +124,13 @@ pub(super) fn admit(world: &World, e: &UpgradeStarted) -> Admitted {
     })
 }
 
-/// Checks that an event batch does not come after an upgrade's barrier, the last batch in the old cluster format. Only
-/// a cluster recovery may, because it leaves no other node that could have switched to the next format.
-pub(super) fn check_barrier(world: &World, batch: &EventBatch) -> Result<(), Incompatible> {
+/// Checks that an event batch has the state's format, and does not come after an upgrade's barrier, the last batch in
+/// that format. Only a cluster recovery may, because it leaves no other node that could have switched to the next format.
+pub(super) fn check_format(world: &World, batch: &EventBatch) -> Result<(), Incompatible> {
+    let state = world.cluster.versions().format();
+    if batch.version.format != state {
+        return Err(Incompatible::Batch { batch: batch.version.format, state });
+    }
     let is_recovery = batch.facts.first().is_some_and(|fact| matches!(fact.event, Event::ClusterRecovered(_)));
     if world.is_at_barrier() && !is_recovery { Err(Incompatible::AfterBarrier) } else { Ok(()) }
 }
