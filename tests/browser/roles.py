@@ -14,8 +14,10 @@ ROLES_WITH_LINKS = ["operator", "member", "auditor", "provider", "audit:read", "
 # Parses a page, and returns its links, its buttons, and its text outside links, headings, code and the user's input.
 READ = """html => {
     const page = new DOMParser().parseFromString(html, 'text/html');
-    const links = [...page.querySelectorAll('a[href], main [src]')].map(one => one.getAttribute('href') ?? one.getAttribute('src'));
-    const forms = [...page.querySelectorAll('main form[method=post]')].map(form => [form.getAttribute('action'), [...new FormData(form)]]);
+    const links = [...page.querySelectorAll('a[href], main [src]')]
+        .map(one => one.getAttribute('href') ?? one.getAttribute('src'));
+    const forms = [...page.querySelectorAll('main form[method=post]')]
+        .map(form => [form.getAttribute('action'), [...new FormData(form)]]);
     page.querySelectorAll('head, a, h1, pre, code, svg, select, textarea').forEach(one => one.replaceWith('…'));
     const walker = page.createTreeWalker(page.body, NodeFilter.SHOW_TEXT), texts = [];
     while (walker.nextNode()) texts.push(walker.currentNode.data);

@@ -9,6 +9,7 @@ import contextlib
 import itertools
 import json
 import os
+import re
 import shutil
 import subprocess
 from collections import Counter
@@ -76,7 +77,11 @@ def check_history(site: Cluster, hub: forge_hub.Client, expected: Any) -> None:
     exported = [json.loads(line) for line in site.forge("audit export - -o ndjson").splitlines()]
     assert [event["index"] for event in exported[: len(recorded)]] == recorded
 
+    journal = site.forge("ledger statement --journal -")
+    assert "opening balances" not in journal
     for account in hub.request("GET", "/v1/ledger/accounts", all="true")["data"]:
+        postings = re.findall(rf"(?m)^    {account['account']} +(\S+) credits$", journal)
+        assert sum(map(Decimal, postings)) == Decimal(account["balance"]), account
         entries = every(hub, "/v1/ledger/statements", "entries", account=account["account"])
         assert sum(Decimal(entry["amount"]) for entry in entries) == Decimal(account["balance"]), account
 

@@ -1,8 +1,8 @@
 //! Converts an NDJSON export of the log into an [hledger](https://hledger.org) journal.
 
 use forge_api::event::LogEntry;
-use forge_api::ledger::AccountBalance;
-use std::collections::BTreeSet;
+use forge_api::text::signed_credits;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of declared accounts that are remembered. Each job has one, and declaring one again is harmless.
 const DECLARED_MAX: usize = 65_536;
@@ -20,9 +20,10 @@ pub struct Journal {
 }
 
 impl Journal {
-    /// Starts a journal for a pruned or upgraded log, whose first transaction brings these balances forward.
-    pub fn opening_with<'a>(balances: impl Iterator<Item = &'a AccountBalance>) -> Journal {
-        let opening = balances.map(|balance| posting(&balance.account, &balance.balance)).collect();
+    /// Starts a journal whose first transaction brings these balances forward, in micro-credits, if any is not zero.
+    pub fn opening_with(balances: &BTreeMap<String, i128>) -> Journal {
+        let balances = balances.iter().filter(|(_, balance)| **balance != 0);
+        let opening = balances.map(|(account, balance)| posting(account, &signed_credits(*balance))).collect();
         Journal { opening, ..Journal::default() }
     }
 

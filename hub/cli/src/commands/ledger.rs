@@ -9,12 +9,15 @@ use crate::terminal::fail::{CommandResult, Failure};
 use crate::terminal::output::{self, Column, Format, column, field};
 use clap::Subcommand;
 use forge_api::cluster::Pruning;
+use forge_api::event::LogEntry;
 use forge_api::ledger::{AccountBalance, LedgerEntry, Statement};
-use forge_api::page::LIMIT_MAX;
+use forge_api::page::{LIMIT_MAX, Page};
 use forge_api::prices::{KindPrice, Prices, PricesRequest};
 use forge_api::readable::counted;
+use forge_api::text::read_signed_credits;
 use forge_client::{Body, Client, Request, path};
 use forge_event::Timestamp;
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 #[derive(Subcommand)]
@@ -148,15 +151,10 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
             }
         }
         Verb::Statement { journal: Some(file), .. } => {
-            let last_unreadable = client.json::<Body<Pruning>>(Request::get("/v1/log/pruning")).await?.unreadable_index;
-            let mut journal = Journal::default();
-            // Pruned events cannot be exported, so the journal opens with the balances that they left behind.
-            if last_unreadable > 0 {
-                let balances = format!("/v1/ledger/accounts?all=true&at={last_unreadable}");
-                let balances = client.list::<AccountBalance>(&balances, usize::MAX).await?.data;
-                journal = Journal::opening_with(balances.iter().map(|balance| &**balance));
-            }
-            export(session, &file, (Some(last_unreadable + 1), None), "ndjson", |chunk| journal.convert(chunk)).await?;
+            let pruning: Body<Pruning> = client.json(Request::get("/v1/log/pruning")).await?;
+            let mut journal = Journal::opening_with(&balances_after_pruning(client, &pruning).await?);
+            let events = (Some(pruning.pruned_index + 1), None);
+            export(session, &file, events, "ndjson", |chunk| journal.convert(chunk)).await?;
         }
         Verb::Prices { set, kind: kinds, gpu_weight } => {
             let request = if set.is_some() || gpu_weight.is_some() {
@@ -185,4 +183,31 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
         }
     }
     Ok(0)
+}
+
+/// Returns the balances that the pruned events have left behind, by account.
+async fn balances_after_pruning(client: &Client, pruning: &Pruning) -> Result<BTreeMap<String, i128>, Failure> {
+    let Pruning { pruned_index, unreadable_index, .. } = *pruning;
+    let mut balances: BTreeMap<String, i128> = BTreeMap::new();
+    if pruned_index == 0 {
+        return Ok(balances);
+    }
+    let mut add = |account: &str, amount: &str, sign: i128| {
+        *balances.entry(account.into()).or_default() += sign * read_signed_credits(amount).unwrap_or_default();
+    };
+    let accounts = format!("/v1/ledger/accounts?all=true&at={unreadable_index}");
+    for account in client.list::<AccountBalance>(&accounts, usize::MAX).await?.data {
+        add(&account.account, &account.balance, 1);
+    }
+    // There is no state from before an upgrade, so the entries up to that are taken back.
+    let events = format!("/v1/log?from={}&to={unreadable_index}&limit={LIMIT_MAX}", pruned_index + 1);
+    let mut next_page = (pruned_index < unreadable_index).then(|| events.clone());
+    while let Some(url) = next_page {
+        let page: Page<LogEntry> = client.get(&url).await?;
+        for entry in page.data.iter().filter_map(|event| event.data["entries"].as_array()).flatten() {
+            add(entry["account"].as_str().unwrap_or_default(), entry["amount"].as_str().unwrap_or_default(), -1);
+        }
+        next_page = page.next_page_token.map(|token| path(&events, &[("page_token", Some(token))]));
+    }
+    Ok(balances)
 }

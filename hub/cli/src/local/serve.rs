@@ -61,7 +61,7 @@ fn report_other_releases(report: &Report, file: &Path) -> Result<(), Failure> {
         let advice = match check {
             Check::Derived => continue,
             Check::Folded => "are shown as recorded; verify them with `forge audit verify`",
-            Check::Hashed => "are not shown; open them with `forge audit serve`",
+            Check::Hashed => "are listed without past states or finished jobs; for those, use `forge audit serve`",
         };
         output::warn(&format!("events {first_index} to {last_index} {advice} of release {release}"));
     }
