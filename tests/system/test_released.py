@@ -182,6 +182,14 @@ def test_export_leads_to_the_same_digests_results_and_balances(site: Cluster, ex
     assert [event["index"] for event in events] == list(range(1, expected["last_index"] + 1))
 
 
+def test_events_of_every_built_in_kind_can_be_applied() -> None:
+    """A node that has crashed applies them in the same way. The log has each kind of stage, with spot checks."""
+    with Cluster() as site:
+        report = verify(site, f"{RELEASES.parent}/golden/kinds-0.4.0.forge --results")
+    assert [checked["check"] for checked in report["ranges"]] == ["folded"]
+    assert [job["state"] for job in report["jobs"]] == ["succeeded"] * 7
+
+
 @pytest.mark.parametrize("recording", ["0.4.0-busy"])
 def test_state_that_is_rebuilt_after_a_crash_can_be_audited(site: Cluster) -> None:
     with running_node(site, "n1"):

@@ -237,12 +237,36 @@ impl Grid {
     }
 }
 
-/// The plan of a stage.
+/// The fields of [`Files`] that a plan records. Only the shard needs the others, and its payload has them from the spec.
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "Files")]
+struct PlannedFiles {
+    tracks: Digest,
+    tracks_format: Format,
+    tracks_columns: Mapping,
+    exposure: Digest,
+    wind: Wind,
+    dt_h: Option<f64>,
+    strict: bool,
+    #[serde(skip)]
+    waive: Vec<FailureCode>,
+    #[serde(skip)]
+    has_rates: bool,
+    vulnerability_by: Option<String>,
+    curve_names: Vec<String>,
+    group_by: Vec<String>,
+}
+
+/// The plan of a stage. Its encoding must not change, because a release applies the plans of earlier ones.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum Stage {
     /// Parses input files that are too large for the hub to parse, in a single shard. `file_bytes` has the sizes of the
     /// track file and the exposure file.
-    Parse { files: Files, file_bytes: [u64; 2] },
+    Parse {
+        #[serde(with = "PlannedFiles")]
+        files: Files,
+        file_bytes: [u64; 2],
+    },
     /// Computes the event loss table, which has the loss of every storm.
     Events(Events),
     /// Simulates years by drawing events from the event loss table.

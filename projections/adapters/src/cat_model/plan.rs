@@ -314,7 +314,7 @@ impl Stage {
     pub fn payload(&self, spec: &Spec, shard: ShardIndex) -> Payload {
         let (first, count) = self.range(shard).expect("shard index in range");
         match self.whole() {
-            Stage::Parse { files, .. } => Payload::Parse(files.clone()),
+            Stage::Parse { .. } => Payload::Parse(Files::of(spec)),
             Stage::Events(stage) => Payload::Events {
                 hazard: Hazard {
                     wind: spec.wind,
