@@ -141,7 +141,6 @@ def test_tasks_get_their_own_parts_of_a_shared_blob(lab):
     lab.sh("for d in a b c; do cat $d/* | cmp - out/$d.all; done")
 
 
-def test_option_of_the_last_release_names_its_replacement(lab, hub):
-    assert "`--set seed=VALUE`" in run(lab, "--seed 1 -- true", 2)
+def test_setting_that_is_given_as_an_option_names_its_place(hub):
     with pytest.raises(TypeError, match=r"set=\{'seed'"):
         hub.options(seed=1)

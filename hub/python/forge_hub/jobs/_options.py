@@ -305,7 +305,7 @@ def flatten(options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the options with the fields of `set` in its place. Raises `TypeError` for a misplaced name."""
     flat = dict(options)
     settings = flat.pop("set", {})
-    for name in ("log_limit_bytes" if name == "log_limit" else name for name in flat):
+    for name in flat:
         if name in SETTINGS:
             raise TypeError(f"`{name}` is not an option; use `set={{'{name}': ...}}`")
     if unknown := set(settings or ()) - SETTINGS:
@@ -327,8 +327,6 @@ def reject_keywords(function: str, names: Collection[str]) -> None:
     if close := difflib.get_close_matches(name, ALL_OPTIONS, 1, cutoff=0.85):
         option = f"set={{'{close[0]}': ...}}" if close[0] in SETTINGS else f"{close[0]}=..."
         message += f"; to set the job's option, use `hub.options({option})`"
-    elif name == "writable_inputs":
-        message += "; use `inputs='PATH:rw'`"
     raise TypeError(message)
 
 
