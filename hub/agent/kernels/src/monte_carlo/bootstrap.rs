@@ -4,14 +4,15 @@
 //! first, by Lemire's unbiased method ("Fast random integer generation in an interval", ACM TOMACS 29, 2019).
 //!
 //! The mean is summed in draw order, with a rounding error far below the sampling error. For the median, the indices
-//! refer to the sorted column, so counting them is enough. The median of an even number of values is the mean of the
-//! middle two.
+//! refer to the sorted column, so it is enough to count those near its middle, and the total of those below. The median
+//! of an even number of values is the mean of the middle two.
 
 use super::draws::Draws;
 use super::evaluator::Engine;
 use crate::math::vectorized;
 use alloc::vec;
 use alloc::vec::Vec;
+use core::ops::Range;
 
 /// Number of Philox blocks generated at a time.
 const BLOCKS_MAX: usize = 64;
@@ -24,9 +25,7 @@ const POSITIONS_PER_SAMPLE: u64 = 1 << 24;
 #[derive(Debug)]
 pub struct Resample {
     column: Vec<f64>,
-    /// How often each value of the column was drawn in the current resample. `None` if the statistic is the mean,
-    /// because only the median needs the counts.
-    counts: Option<Vec<u32>>,
+    is_median: bool,
 }
 
 impl Resample {
@@ -34,26 +33,26 @@ impl Resample {
     /// otherwise its mean.
     pub fn new(mut column: Vec<f64>, median: bool) -> Resample {
         assert!(!column.is_empty(), "the column is not empty");
-        if !median {
-            return Resample { counts: None, column };
+        if median {
+            column.sort_unstable_by(f64::total_cmp);
         }
-        column.sort_unstable_by(f64::total_cmp);
-        Resample { counts: Some(vec![0; column.len()]), column }
+        Resample { column, is_median: median }
     }
 }
 
 impl Engine for Resample {
-    /// Sets each value to the median of one resample if there are `counts`, and otherwise to its mean.
+    /// Sets each value to the median of one resample or to its mean.
     fn evaluate(&mut self, draws: &mut Draws, values: &mut [f64]) {
         let count = u32::try_from(self.column.len()).expect("a column's length is limited");
+        // The rank of a resample's median has a standard deviation of √n / 2, so it rarely lies outside this range.
+        let margin = 2 * count.isqrt() + 1;
+        let likely = (count / 2).saturating_sub(margin)..(count / 2 + margin).min(count);
         for (i, value) in values.iter_mut().enumerate() {
             let sample = draws.first + i as u64;
-            *value = if let Some(counts) = &mut self.counts {
-                counts.fill(0);
-                draw_indices(draws, sample, count, |indices| {
-                    indices.iter().for_each(|index| counts[*index as usize] += 1);
-                });
-                median(&self.column, counts)
+            *value = if self.is_median {
+                let middle = |range| middle_indices(draws, sample, count, range);
+                let [lower, upper] = middle(likely.clone()).or_else(|| middle(0..count)).expect("indices are in range");
+                self.column[lower].midpoint(self.column[upper])
             } else {
                 let mut sum = 0.0;
                 draw_indices(draws, sample, count, |indices| {
@@ -107,20 +106,32 @@ fn draw_indices(draws: &Draws, sample: u64, count: u32, mut visit: impl FnMut(&[
     }
 }
 
-/// Returns the median of a resample that contains `sorted[i]` `counts[i]` times.
-fn median(sorted: &[f64], counts: &[u32]) -> f64 {
-    let mut next = 0;
-    let mut cumulative_count = 0;
-
-    // Find the two middle values. The search for the second continues where the first one stopped.
-    let [lower, upper] = [(sorted.len() - 1) / 2, sorted.len() / 2].map(|rank| {
-        while cumulative_count <= rank {
-            cumulative_count += counts[next] as usize;
-            next += 1;
-        }
-        sorted[next - 1]
+/// Returns the two middle indices of a resample, which are the same if `count` is odd, if both lie in `range`.
+fn middle_indices(draws: &Draws, sample: u64, count: u32, range: Range<u32>) -> Option<[usize; 2]> {
+    let (start, length) = (range.start, range.end - range.start);
+    let mut counts = vec![0u32; length as usize];
+    let mut below = 0;
+    draw_indices(draws, sample, count, |indices| {
+        vectorized!(draws.simd, {
+            below += indices.iter().fold(0u32, |sum, index| sum.wrapping_add((*index < start).into()));
+            for group in indices.chunks(64) {
+                // One bit for each index in the range, so that the others cost no branch.
+                let bits =
+                    group.iter().enumerate().map(|(at, index)| u64::from(index.wrapping_sub(start) < length) << at);
+                let mut mask = bits.fold(0, |mask, bit| mask | bit);
+                while mask != 0 {
+                    counts[(group[mask.trailing_zeros() as usize] - start) as usize] += 1;
+                    mask &= mask - 1;
+                }
+            }
+        });
     });
-    lower.midpoint(upper)
+    let index_at = |rank: u32| {
+        let mut left = rank.checked_sub(below)?;
+        let position = counts.iter().position(|count| left.checked_sub(*count).map(|rest| left = rest).is_none());
+        Some(start as usize + position?)
+    };
+    Some([index_at((count - 1) / 2)?, index_at(count / 2)?])
 }
 
 #[cfg(test)]
@@ -128,11 +139,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn median_handles_odd_and_even_lengths() {
-        assert_eq!(median(&[3.0], &[1]), 3.0);
-        assert_eq!(median(&[1.0, 3.0], &[1, 1]), 2.0);
-        assert_eq!(median(&[1.0, 4.0, 9.0], &[1, 0, 2]), 9.0);
-        assert_eq!(median(&[1.0, 2.0, 4.0, 9.0], &[2, 0, 0, 2]), 5.0);
+    fn middle_is_that_of_the_sorted_resample_or_outside_the_range() {
+        let draws = Draws::new(1, 2, crate::math::Simd::detect());
+        for (count, sample) in [1, 2, 7, 100, 1001].into_iter().flat_map(|count| (0..20).map(move |it| (count, it))) {
+            let mut sorted = Vec::new();
+            draw_indices(&draws, sample, count, |indices| sorted.extend_from_slice(indices));
+            sorted.sort_unstable();
+            let middle = [(count - 1) / 2, count / 2].map(|rank| sorted[rank as usize]);
+            for range in [0..count, count / 2..count, count / 3..count / 2 + 1] {
+                let expected = middle.iter().all(|it| range.contains(it)).then(|| middle.map(|it| it as usize));
+                assert_eq!(middle_indices(&draws, sample, count, range), expected, "{count} {sample}");
+            }
+        }
     }
 
     #[test]
