@@ -16,7 +16,7 @@ pub use fault::Fault;
 pub use forge_event::ProgramId;
 pub use needs::{Column, Inputs, TaskNeeds};
 pub use policy::{Consent, ExecutionPolicy, Metering, Reproducibility, TaskPolicy, UserFolder};
-pub use reducer::{Accumulator, Estimate, Reducer, Reliance};
+pub use reducer::{Accumulator, Estimate, LaterStage, Reducer, Reliance};
 pub use tasks::{Parameter, Product, TaskAdapter, TaskOutcome, TaskResults, TaskUsage, TaskVerdict};
 pub use tree::{EntryKind, Slice, TreeEntry};
 

@@ -72,6 +72,10 @@ pub struct PlannedCredits {
     /// The highest possible cost, including the verification that the job requests. For a job that is charged by
     /// running time or has several stages, this is its `limits.max_credits`, or null if it has none.
     pub high: Option<String>,
+    /// The estimated cost of all stages, including the verification that the job requests. Present only if the job has
+    /// several stages, because the price of a later one is known only once it is planned.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expected: Option<String>,
     /// The price per second and per attempt. Present only if the cost depends on the running time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metered: Option<MeteredPrice>,
@@ -85,6 +89,10 @@ impl core::fmt::Display for PlannedCredits {
         if let Some(MeteredPrice { per_second, per_attempt_max }) = &self.metered {
             write!(f, "{per_second} credits per second of each task, up to {per_attempt_max} per attempt")?;
             return self.high.as_ref().map_or(Ok(()), |high| write!(f, " and {high} in total"));
+        }
+        if let Some(expected) = &self.expected {
+            write!(f, "about {} credits for all stages", crate::readable::credits(expected))?;
+            return self.high.as_ref().map_or(Ok(()), |high| write!(f, ", and at most {high}"));
         }
         // The amounts are shown in full, because a rounded maximum could be less than what the job costs.
         match (&self.low, &self.high) {

@@ -10,7 +10,7 @@ use forge_api::report::plan_warnings;
 use forge_api::text;
 use forge_event::{Credits, Digest, DurationMs, JobSubmitted};
 use forge_projections::World;
-use forge_projections::adapter::{Plan as FirstStage, Reliance};
+use forge_projections::adapter::{LaterStage, Plan as FirstStage, Reliance, ShardCosts};
 use forge_projections::demand::Demand;
 use forge_projections::explain::{Explainer, Supply};
 use forge_projections::ledger::{Account, Price};
@@ -39,8 +39,8 @@ pub fn digest(fact: &JobSubmitted, plan: &FirstStage) -> Digest {
     Digest::of(&forge_spec::encoding::encode(&(request, &plan.body)))
 }
 
-/// Estimates the duration and cost of a submission's first stage with the agents that are connected now.
-pub fn of(world: &World, validated: &Validated, plan: &FirstStage, sees_agents: bool) -> Plan {
+/// Estimates the duration and cost of a submission with the agents that are connected now. `plan` is its first stage.
+pub fn of(world: &World, validated: &Validated, plan: &FirstStage, later: &[LaterStage], sees_agents: bool) -> Plan {
     let fact = &validated.fact;
     let adapter = validated.adapter;
     let model_shard_ns = adapter.shard_cost_ns(&fact.spec, plan);
@@ -81,16 +81,26 @@ pub fn of(world: &World, validated: &Validated, plan: &FirstStage, sees_agents: 
     // The fallback leaves room to add the shard count without overflow.
     let check_count = u64::try_from(u128::from(plan.shard_count) * checks_percent / 100).unwrap_or(u64::MAX / 4);
 
+    // Whether a decisive result needs a second run depends on who computes it, so only ordered checks are counted.
+    let later_cost = |stage: &LaterStage| price.map_or(0, |price| price.of_stage(&ShardCosts::even(1, 1, stage.ns)));
+    let all_results_cost = results_cost + later.iter().map(later_cost).sum::<u128>();
+    let expected_cost = all_results_cost * u128::from(100 + ordered_checks_percent(fact.verify)) / 100;
+    // The stages run one after the other. Later ones are as much slower than their cost model as the first.
+    let rounds = (plan.shard_count + check_count).div_ceil(concurrency.max(1).into());
+    let later_ns = later.iter().map(|stage| {
+        let work_ns = u128::from(stage.ns) * (100 + checks_percent) / 100;
+        work_ns / u128::from(stage.shards_max.min(concurrency.into()).max(1))
+    });
+    let later_ns = later_ns.sum::<u128>().saturating_mul(shard_ns.into()) / u128::from(model_shard_ns.max(1));
+    let total_ns = (u128::from(rounds) * u128::from(shard_ns)).saturating_add(later_ns);
+
     let mut warnings = Vec::from_iter(no_agent_warning(world, fact, &demand));
     if duration_basis == EstimateBasis::Model && !matching.is_empty() {
         let warning = "no timings for this job kind yet; estimates assume a fast, idle machine";
         warnings.push(warning.into());
     }
-    if !plan.last {
-        warnings.push("this job has several stages; the estimates cover only the first".into());
-    }
     warnings.extend(plan_warnings(&adapter.metadata(&fact.spec, &[&plan.body])));
-    warnings.extend(credit_warnings(world, fact, cost_to_start));
+    warnings.extend(credit_warnings(world, fact, cost_to_start, expected_cost));
     let limit = fact.limits.max_credits();
     // Only a single stage at a fixed price has a known total. Otherwise, the job's credit limit is the upper bound.
     let high = if plan.last && metering.is_none() {
@@ -114,10 +124,11 @@ pub fn of(world: &World, validated: &Validated, plan: &FirstStage, sees_agents: 
         credits: PlannedCredits {
             low: Credits(results_cost).to_string(),
             high: high.map(|high| high.to_string()),
+            expected: (!later.is_empty()).then(|| Credits(expected_cost).to_string()),
             metered,
             unlimited: world.is_unlimited(fact.project),
         },
-        eta: if metering.is_none() { eta(plan.shard_count + check_count, concurrency, shard_ns) } else { None },
+        eta: (metering.is_none() && concurrency > 0).then(|| eta(total_ns)),
         capacity: Capacity {
             matching_agents: matching.len() as u64,
             concurrency,
@@ -140,8 +151,9 @@ fn no_agent_warning(world: &World, fact: &JobSubmitted, demand: &Demand) -> Opti
     Some(parts.join("; "))
 }
 
-/// Warns if the job's credit limit or its project's balance is below `cost`, the micro-credits that it needs to start.
-fn credit_warnings(world: &World, fact: &JobSubmitted, cost: u128) -> Vec<String> {
+/// Warns if the job's credit limit or its project's balance is below `cost`, the micro-credits that it needs to start,
+/// or else below what all of its stages are `expected` to cost.
+fn credit_warnings(world: &World, fact: &JobSubmitted, cost: u128, expected: u128) -> Vec<String> {
     let mut warnings = Vec::new();
     if let Some(limit) = fact.limits.max_credits().filter(|limit| limit.0 < cost) {
         warnings.push(format!("the job cannot start, because it needs more than its limit of {limit} credits"));
@@ -153,6 +165,13 @@ fn credit_warnings(world: &World, fact: &JobSubmitted, cost: u128) -> Vec<String
             Credits(cost)
         ));
     }
+    let allowed = world.spendable(fact.project).0.min(fact.limits.max_credits().map_or(u128::MAX, |limit| limit.0));
+    if warnings.is_empty() && allowed < expected {
+        warnings.push(format!(
+            "the job may stop before its last stage, because it can spend only {} credits",
+            Credits(allowed)
+        ));
+    }
     warnings
 }
 
@@ -160,18 +179,13 @@ fn shard_duration(ns: u64, p95_factor: u64) -> ShardDuration {
     ShardDuration { p50_ms: ns as f64 / 1e6, p95_ms: ns.saturating_mul(p95_factor) as f64 / 1e6 }
 }
 
-/// Estimates the time from submission to result, assuming `concurrency` shards at a time. `shards` includes spot
-/// checks.
-fn eta(shards: u64, concurrency: u32, shard_ns: u64) -> Option<DurationEstimate> {
-    if concurrency == 0 {
-        return None;
-    }
-    let rounds = shards.div_ceil(u64::from(concurrency));
-    let median_ms = (u128::from(rounds) * u128::from(shard_ns)).div_ceil(1_000_000);
+/// Estimates the time from submission to result, if the agents need `ns` for the job's shards and spot checks.
+fn eta(ns: u128) -> DurationEstimate {
+    let median_ms = ns.div_ceil(1_000_000);
     // The cap leaves room to apply the factor and add the overhead without overflow.
     let median_ms = u64::try_from(median_ms).unwrap_or(u64::MAX / 4).min(u64::MAX / 4);
     let show_with_overhead = |ms: u64| text::show_duration(DurationMs(ms + OVERHEAD_MS));
-    Some(DurationEstimate { p50: show_with_overhead(median_ms), p95: show_with_overhead(median_ms * P95_FACTOR) })
+    DurationEstimate { p50: show_with_overhead(median_ms), p95: show_with_overhead(median_ms * P95_FACTOR) }
 }
 
 /// Lists up to [`REJECTED_MAX`] agents that cannot run the job, each with its reason.
@@ -189,10 +203,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn more_cpus_need_fewer_rounds() {
-        let estimate = eta(9, 4, 1_000_000_000).expect("there is capacity");
+    fn estimate_adds_the_overhead_and_cannot_overflow() {
+        let estimate = eta(3_000_000_000);
         assert_eq!((estimate.p50.as_str(), estimate.p95.as_str()), ("3500ms", "6500ms"));
-        assert_eq!(eta(9, 0, 1), None);
-        assert!(eta(u64::MAX, 1, u64::MAX).is_some());
+        assert_ne!(eta(u128::MAX).p50, eta(u128::MAX).p95);
     }
 }

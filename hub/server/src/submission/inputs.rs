@@ -11,7 +11,7 @@ use crate::storage::blobs::{Owner, View};
 use forge_api::{Code, Problem};
 use forge_event::limits::INPUT_PATH_BYTES_MAX;
 use forge_event::{Digest, FailureCode, JobId, JobSubmitted, ProjectId, UserId};
-use forge_projections::adapter::{Adapter, Blobs, Fault, JobProgress, Plan, SpecFault};
+use forge_projections::adapter::{Adapter, Blobs, Fault, JobProgress, LaterStage, Plan, SpecFault};
 use forge_projections::{FieldFault, rules};
 use forge_tasks::command::manifest;
 use std::cell::RefCell;
@@ -105,17 +105,39 @@ fn shallowest(mut paths: Vec<String>) -> Vec<String> {
 /// # Errors
 /// 422 if the inputs are invalid.
 pub async fn preview_plan(requester: &Requester, validated: &Validated) -> Result<Plan, Problem> {
+    let (adapter, spec) = (validated.adapter, validated.fact.spec.clone());
+    let hints = requester.hub.read(|world| world.plan_hints(&validated.fact));
+    preview(requester, validated, move |blobs| adapter.plan(&JobProgress::new(&spec), hints, blobs)).await
+}
+
+/// Estimates the stages that follow the `first` of a submission.
+///
+/// # Errors
+/// If an input cannot be read.
+pub async fn preview_later_stages(
+    requester: &Requester,
+    validated: &Validated,
+    first: &Plan,
+) -> Result<Vec<LaterStage>, Problem> {
+    let Some(reducer) = validated.adapter.reducer().filter(|_| !first.last) else { return Ok(Vec::new()) };
+    let (spec, first) = (validated.fact.spec.clone(), first.body.clone());
+    preview(requester, validated, move |blobs| reducer.later_stages(&spec, &first, blobs)).await
+}
+
+/// Runs an adapter's work on the inputs of a submission, without storing anything.
+async fn preview<T: Send + 'static>(
+    requester: &Requester,
+    validated: &Validated,
+    work: impl Fn(&dyn Blobs) -> Result<T, Fault> + Clone + Send + Sync + 'static,
+) -> Result<T, Problem> {
     let hub = requester.hub.clone();
-    let adapter = validated.adapter;
-    let fact = validated.fact.clone();
+    let (adapter, project) = (validated.adapter, validated.fact.project);
     let has_bucket = requester.blobs.bucket().is_some();
-    let hints = hub.read(|world| world.plan_hints(&fact));
     let work = move |view: View<'_>, meter: &Meter| {
-        let blobs = DraftBlobs::new(&hub, fact.project, &view, PREVIEW_BYTES_MAX);
-        let plan = adapter.plan(&JobProgress::new(&fact.spec), hints, &meter.watch(&blobs));
-        plan.map_err(|fault| problem_of(in_spec(adapter, fault), has_bucket))
+        let blobs = DraftBlobs::new(&hub, project, &view, PREVIEW_BYTES_MAX);
+        work(&meter.watch(&blobs)).map_err(|fault| problem_of(in_spec(adapter, fault), has_bucket))
     };
-    requester.run_with_blobs(validated.fact.project, None, work).await
+    requester.run_with_blobs(project, None, work).await
 }
 
 /// Reports an adapter's fault as an error in the spec as a whole.

@@ -87,10 +87,11 @@ impl Submitter<'_> {
         self.catch_up(&draft).await?;
         let validated = self.validate(draft, None).await?;
         let plan = inputs::preview_plan(self.requester, &validated).await?;
+        let later = inputs::preview_later_stages(self.requester, &validated, &plan).await?;
         let hub = &self.requester.hub;
         hub.read(|world| {
             rules::check_verifiable(world, &validated.fact, hub.adapters())?;
-            Ok(estimate::of(world, &validated, &plan, sees_agents))
+            Ok(estimate::of(world, &validated, &plan, &later, sees_agents))
         })
     }
 

@@ -15,7 +15,7 @@ use crate::npy::Dtype;
 use alloc::format;
 use alloc::vec::Vec;
 use core::ops::Range;
-use forge_contract::adapter::{Blobs, Fault, FinishedStage, ShardCosts};
+use forge_contract::adapter::{Blobs, Fault, FinishedStage, LaterStage, ShardCosts};
 use forge_event::{Digest, FailureCode};
 use serde::{Deserialize, Serialize};
 
@@ -97,6 +97,16 @@ impl CholeskyStage {
     /// Number of stages in the whole factorization.
     pub fn stage_count(&self) -> u32 {
         u32::try_from(2 * self.tiles_across() - 1).unwrap_or(u32::MAX)
+    }
+
+    /// Returns the size and the cost of each stage after this one, which must be the first.
+    pub fn later_stages(&self) -> Vec<LaterStage> {
+        let describe = |number: u32| {
+            let diagonal = (number % 2 == 1).then(Digest::default);
+            let stage = CholeskyStage { col: (number / 2).into(), diagonal, ..self.clone() };
+            LaterStage { ns: stage.costs().total().try_into().unwrap_or(u64::MAX), shards_max: stage.tile_count() }
+        };
+        (1..self.stage_count()).map(describe).collect()
     }
 
     /// Returns whether this stage completes the factorization.

@@ -31,8 +31,8 @@ use alloc::vec::Vec;
 use cholesky::CholeskyStage;
 use factor::Conditioning;
 use forge_contract::adapter::{
-    self, Accumulator, Adapter, Blobs, CheckedSpec, ExecutionModel, Fault, FinishedStage, JobProgress, Metadata, Plan,
-    PlanHints, Reducer, Reliance, ShardCosts, SpecFault, UploadLimit,
+    self, Accumulator, Adapter, Blobs, CheckedSpec, ExecutionModel, Fault, FinishedStage, JobProgress, LaterStage,
+    Metadata, Plan, PlanHints, Reducer, Reliance, ShardCosts, SpecFault, UploadLimit,
 };
 use forge_event::{Digest, FailureCode, Resources, ShardIndex};
 use forge_spec::canonical::{canonical, parse_checked};
@@ -291,6 +291,10 @@ impl Reducer for Blas {
             Stage::Product(_) => 1,
             Stage::Factor(level) => level.stage_count(),
         }
+    }
+
+    fn later_stages(&self, _spec: &[u8], first: &[u8], _blobs: &dyn Blobs) -> Result<Vec<LaterStage>, Fault> {
+        Ok(if let Stage::Factor(stage) = Stage::decode(first) { stage.later_stages() } else { Vec::new() })
     }
 
     fn reduce(&self, past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fault> {

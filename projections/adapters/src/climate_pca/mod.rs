@@ -48,8 +48,8 @@ use alloc::boxed::Box;
 use alloc::vec;
 use alloc::vec::Vec;
 use forge_contract::adapter::{
-    self, Accumulator, Adapter, Blobs, CheckedSpec, ExecutionModel, Fault, JobProgress, Metadata, Plan, PlanHints,
-    Reducer, Reliance, ShardCosts, SpecFault, UploadLimit,
+    self, Accumulator, Adapter, Blobs, CheckedSpec, ExecutionModel, Fault, JobProgress, LaterStage, Metadata, Plan,
+    PlanHints, Reducer, Reliance, ShardCosts, SpecFault, UploadLimit,
 };
 use forge_event::{Digest, FailureCode, Resources, ShardIndex};
 use forge_spec::canonical::{canonical, parse_checked};
@@ -248,6 +248,11 @@ impl Reducer for ClimatePca {
         let conversions = if let Stage::Convert(conversion) = Stage::decode(first) { conversion.stages } else { 0 };
         // The means, the Gram matrix and the solution take a stage each, and so does a reconstruction.
         conversions + if parse_checked::<Spec>(spec).wants(Output::Reconstruction) { 4 } else { 3 }
+    }
+
+    fn later_stages(&self, spec: &[u8], first: &[u8], blobs: &dyn Blobs) -> Result<Vec<LaterStage>, Fault> {
+        let Stage::Convert(first) = Stage::decode(first) else { return Ok(Vec::new()) };
+        plan::later_stages(&parse_checked(spec), first, blobs)
     }
 
     fn reduce(&self, past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fault> {

@@ -7,16 +7,16 @@ use super::catalog::Span;
 use super::map::Outline;
 use super::members::{Members, job_fault};
 use super::source::Format;
-use super::spec::{Output, Spec};
-use super::stage::{Input, Matrix, ORDER_MAX, ShardResult, Size, Stage, Step};
-use super::{convert, memory, modes};
+use super::spec::{MODES_DEFAULT, Output, Spec};
+use super::stage::{Conversion, Input, Matrix, ORDER_MAX, ShardResult, Size, Stage, Step};
+use super::{array, convert, memory, modes};
 use crate::blas::grid::lower_entries;
 use crate::shard_results::ShardResults;
 use crate::shard_size::cells_per_shard;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
-use forge_contract::adapter::{Blobs, Fault, FinishedStage, JobProgress, Plan, PlanHints, ShardCosts};
+use forge_contract::adapter::{Blobs, Fault, FinishedStage, JobProgress, LaterStage, Plan, PlanHints, ShardCosts};
 use forge_event::{Digest, FailureCode};
 use forge_spec::canonical::parse_checked;
 use forge_spec::encoding::encode;
@@ -51,6 +51,9 @@ const TERMS_PER_NS: u64 = 12;
 /// The number of eigensolver iterations that a job is charged for. Data whose eigenvalues are close together needs
 /// more, and data whose eigenvalues fall steeply needs fewer.
 const ITERATIONS_TYPICAL: u64 = 12;
+/// The number of samples that an estimate assumes for large NetCDF files. A value then costs about half of what it does
+/// with the largest Gram matrix, and twice what it does with very few samples.
+const SAMPLES_TYPICAL: u64 = 1200;
 
 /// Decodes a finished stage's results, in shard order.
 pub fn results(done: &FinishedStage<'_>) -> Vec<ShardResult> {
@@ -219,9 +222,61 @@ pub fn costs(stage: &Stage) -> ShardCosts {
         }
         Step::Solve { gram, .. } => ShardCosts::even(1, 1, solver_ns(size, gram.is_some())),
         Step::Reconstruct { samples, .. } => {
-            samples.iter().map(|samples| samples * size.points * (8 * READ_NS + size.modes / 2)).collect()
+            samples.iter().map(|samples| samples * size.points * reconstruction_ns(size)).collect()
         }
     }
+}
+
+/// Estimates the stages after the `first`.
+///
+/// # Errors
+/// If a file cannot be read.
+pub fn later_stages(spec: &Spec, first: Conversion, blobs: &dyn Blobs) -> Result<Vec<LaterStage>, Fault> {
+    let mut stages = Vec::new();
+    let conversion_count = first.stages as usize;
+    let mut inputs = Vec::from_iter(first.runs.into_iter().flat_map(|(_, run)| run));
+    for index in 1..conversion_count {
+        let runs = convert::stage(spec, index, blobs)?.runs;
+        let ns = conversion_ns(runs.iter().flat_map(|(_, run)| run));
+        stages.push(LaterStage { ns, shards_max: runs.len() as u64 });
+        inputs.extend(runs.into_iter().flat_map(|(_, run)| run));
+    }
+    let size = likely_size(spec, &inputs, blobs)?;
+    let (order, entries) = (size.order(), size.samples * size.points);
+    let mean_shards = size.points.div_ceil(MEAN_POINTS_MIN).min(MEAN_SHARDS_MAX);
+    stages.push(LaterStage { ns: entries * READ_NS, shards_max: mean_shards });
+    if order <= ORDER_MAX {
+        let tiles = order.div_ceil(EDGE_MIN).min(TILES_MAX);
+        let ns = order * (order + 1) / 2 * size.terms().div_ceil(TERMS_PER_NS);
+        stages.push(LaterStage { ns, shards_max: tiles * (tiles + 1) / 2 });
+    }
+    stages.push(LaterStage::single(solver_ns(size, order <= ORDER_MAX)));
+    if spec.wants(Output::Reconstruction) {
+        stages.push(LaterStage { ns: entries * reconstruction_ns(size), shards_max: inputs.len() as u64 });
+    }
+    Ok(stages)
+}
+
+/// Returns the likely dimensions of the problem. The hub parses no NetCDF file, so it takes one for an array of `f32`.
+fn likely_size(spec: &Spec, inputs: &[Input], blobs: &dyn Blobs) -> Result<Size, Fault> {
+    let bytes: u64 = inputs.iter().map(|input| input.bytes).sum();
+    let (samples, points) = match inputs.iter().find(|input| input.format == Format::Npy) {
+        Some(input) => {
+            let (_, source) = array::open(blobs, &input.blob).map_err(job_fault)?;
+            (source.contents.samples * bytes / input.bytes, source.grid.points())
+        }
+        None => {
+            let values = (bytes / 4).max(1);
+            let samples = values.isqrt().div_ceil(2).min(SAMPLES_TYPICAL);
+            (samples, values / samples)
+        }
+    };
+    Ok(Size { samples, points, groups: 1, trends: 0, modes: spec.modes.unwrap_or(MODES_DEFAULT) })
+}
+
+/// Estimates the time to reconstruct one entry of the data.
+fn reconstruction_ns(size: Size) -> u64 {
+    8 * READ_NS + size.modes / 2
 }
 
 /// Estimates the time to convert these files, from their sizes alone.

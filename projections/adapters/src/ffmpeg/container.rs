@@ -1,10 +1,9 @@
 //! Checks that a file from an agent is a complete video of the right format and size, from its container alone.
 
 use super::codec::Container;
-use super::source_size::{HEAD_BYTES, MATROSKA, boxes, matroska_frame};
+use super::source_size::{self, HEAD_BYTES, MATROSKA, boxes, matroska_frame};
 use super::stages::BlobRef;
 use alloc::vec;
-use core::ops::Range;
 use forge_contract::adapter::{Blobs, Fault};
 
 const MATROSKA_SEGMENT: [u8; 4] = [0x18, 0x53, 0x80, 0x67];
@@ -31,21 +30,8 @@ pub fn holds_video(
         let end = element_end(&head, 0, MATROSKA).and_then(|start| element_end(&head, start, MATROSKA_SEGMENT));
         return Ok(end == Some(file.bytes) && head.windows(8).any(|bytes| matroska_frame(bytes) == Some(size)));
     }
-    // MP4 and MOV files consist of nested boxes. This returns the body of the box at `path`, or an empty range if it is
-    // missing.
-    let find_box = |range: Range<u64>, path: &str| {
-        path.split('/').try_fold(range, |range, name| {
-            let found = boxes(&file.digest, range, blobs)?.into_iter().find(|(found, _)| found == name.as_bytes());
-            Ok::<_, Fault>(found.map_or(0..0, |(_, body)| body))
-        })
-    };
-    let read_u32 = |body: Range<u64>, offset: u64| {
-        let mut bytes = [0; 4];
-        if body.start + offset + 4 <= body.end {
-            blobs.read(&file.digest, body.start + offset, &mut bytes)?;
-        }
-        Ok::<_, Fault>(u32::from_be_bytes(bytes))
-    };
+    let find_box = |range, path: &str| source_size::find_box(&file.digest, range, path, blobs);
+    let read_u32 = |body, offset| source_size::read_u32(&file.digest, body, offset, blobs);
     if find_box(0..file.bytes, "ftyp")?.is_empty() || find_box(0..file.bytes, "mdat")?.is_empty() {
         return Ok(false);
     }

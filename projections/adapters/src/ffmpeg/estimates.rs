@@ -5,13 +5,13 @@
 
 use super::codec::{AudioCodec, Filter, VideoCodec, Word};
 use super::options::Setting;
-use super::outline::{AudioEncoding, FrameFormat, OUTLINE_BYTES_MAX, Outline, Role};
+use super::outline::{AudioEncoding, FRAMES_MAX, FrameFormat, OUTLINE_BYTES_MAX, Outline, Role};
 use super::rate_control::TRIAL_CRF_PERCENTS;
 use super::source_size::SourceSize;
 use super::spec::{Deinterlace, Video};
 use super::stages::{INDEX_BYTES_MAX, OUTPUT_BYTES_MAX, Segment, SegmentFile, Stage, Summary, group};
 use alloc::vec::Vec;
-use forge_contract::adapter::{ShardCosts, UploadLimit};
+use forge_contract::adapter::{LaterStage, ShardCosts, UploadLimit};
 use forge_event::{Resources, ShardIndex};
 
 const MIB: u64 = 1 << 20;
@@ -66,6 +66,12 @@ const OPEN_NS: u64 = 20_000_000;
 /// Time to decode and encode one audio sample of one channel.
 const LOSSY_SAMPLE_NS: u64 = 200;
 const LOSSLESS_SAMPLE_NS: u64 = 15;
+
+// What an estimate assumes before an agent has inspected the source: 1080p at 30 frames and 8 Mbit per second, with
+// stereo sound at 48 kHz.
+const TYPICAL_PIXELS_PER_BYTE: u64 = 62;
+const TYPICAL_SAMPLES_PER_FRAME: u64 = 3200;
+const TYPICAL_SEGMENT_FRAMES: u64 = 250;
 
 /// Returns the encoding time per pixel. Rough figures for one CPU; they vary several-fold with the content.
 fn pixel_ns(video: &Video) -> u64 {
@@ -149,12 +155,10 @@ pub fn costs(video: &Video, stage: &Stage) -> ShardCosts {
     let single_shard_ns = match stage {
         Stage::Probe(source) => PROBE_NS + source.bytes * BYTE_NS,
         Stage::Encode { summary, segments, group_len } | Stage::Analyse { summary, segments, group_len } => {
-            let mut runs = 1 + u64::from(video.args.two_pass);
-            let mut video = video.clone();
-            if matches!(stage, Stage::Analyse { .. }) {
-                video.args.preset = Word::new(video.codec.analysis_preset());
-                runs = TRIAL_CRF_PERCENTS.len() as u64;
-            }
+            let (video, runs) = match stage {
+                Stage::Analyse { .. } => (for_analysis(video), TRIAL_CRF_PERCENTS.len() as u64),
+                _ => (video.clone(), 1 + u64::from(video.args.two_pass)),
+            };
             // The transfer time per frame has a factor of 2 for download and upload, assuming that the output is as
             // large as the source.
             let transfer_ns = 2 * BYTE_NS * summary.source_bytes / summary.frame_count;
@@ -177,6 +181,45 @@ pub fn costs(video: &Video, stage: &Stage) -> ShardCosts {
         }
     };
     ShardCosts::even(1, 1, single_shard_ns)
+}
+
+/// Estimates the stages after the first from what the source's header declares, and from typical values for the rest.
+pub fn later_stages(video: &Video, source: SourceSize, frame_count: Option<u64>) -> Vec<LaterStage> {
+    let format = |(width, height)| FrameFormat { width, height, pix_fmt: Word::new("yuv420p").expect("a word") };
+    let (width, height) = source.frame.unwrap_or((1920, 1080));
+    let scaled = |side: u32, to: u32, from: u32| (u64::from(side) * u64::from(to) / u64::from(from)) as u32;
+    let output = match (video.width, video.height) {
+        (Some(width), Some(height)) => (width, height),
+        (Some(to), None) => (to, scaled(height, to, width)),
+        (None, Some(to)) => (scaled(width, to, height), to),
+        (None, None) => video.scaled_sizes().last().unwrap_or((width, height)),
+    };
+    let (input, output) = (format((width, height)), format(output));
+    let frames = frame_count.unwrap_or(source.bytes * TYPICAL_PIXELS_PER_BYTE / input.pixels());
+    let frames = frames.clamp(1, FRAMES_MAX as u64);
+    let segments = frames.div_ceil(video.cell_frames.map_or(TYPICAL_SEGMENT_FRAMES, u64::from));
+    let encoding = |video: &Video, runs: u64| {
+        let frames_ns = (runs * frame_ns(video, &input, &output)).saturating_mul(frames + START_FRAMES * segments);
+        let ns = frames_ns.saturating_add(2 * PROCESS_NS * segments + 2 * BYTE_NS * source.bytes);
+        LaterStage { ns, shards_max: segments }
+    };
+    let mut stages = Vec::new();
+    if video.args.two_pass {
+        stages.push(encoding(&for_analysis(video), TRIAL_CRF_PERCENTS.len() as u64));
+    }
+    stages.push(encoding(video, 1 + u64::from(video.args.two_pass)));
+    let frame_mux_ns = TYPICAL_SAMPLES_PER_FRAME * LOSSY_SAMPLE_NS + 4 * PACKET_NS;
+    stages.push(LaterStage::single(
+        frames * frame_mux_ns + 3 * source.bytes * BYTE_NS + segments * OPEN_NS + 2 * PROCESS_NS,
+    ));
+    stages
+}
+
+/// Returns the settings of the trial encodes in the first of two passes.
+fn for_analysis(video: &Video) -> Video {
+    let mut video = video.clone();
+    video.args.preset = Word::new(video.codec.analysis_preset());
+    video
 }
 
 /// Returns the size of a decoded frame.

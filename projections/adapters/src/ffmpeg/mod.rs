@@ -31,8 +31,8 @@ use alloc::boxed::Box;
 use alloc::vec::Vec;
 use codec::Word;
 use forge_contract::adapter::{
-    self, Accumulator, Adapter, Blobs, CheckedSpec, ExecutionModel, ExecutionPolicy, Fault, JobProgress, Metadata,
-    Plan, PlanHints, Reducer, Reliance, Reproducibility, ShardCosts, SpecFault, UploadLimit,
+    self, Accumulator, Adapter, Blobs, CheckedSpec, ExecutionModel, ExecutionPolicy, Fault, JobProgress, LaterStage,
+    Metadata, Plan, PlanHints, Reducer, Reliance, Reproducibility, ShardCosts, SpecFault, UploadLimit,
 };
 use forge_event::{Digest, FailureCode, Resources, ShardIndex};
 use forge_spec::canonical::{canonical, parse_checked};
@@ -232,6 +232,12 @@ impl Reducer for Ffmpeg {
     fn stage_count(&self, spec: &[u8], _first: &[u8]) -> u32 {
         // The stages are probe, encode and mux. Two passes add an analysis.
         if parse_checked::<Spec>(spec).video.args.two_pass { 4 } else { 3 }
+    }
+
+    fn later_stages(&self, spec: &[u8], first: &[u8], blobs: &dyn Blobs) -> Result<Vec<LaterStage>, Fault> {
+        let Stage::Probe(source) = Stage::of(first) else { return Ok(Vec::new()) };
+        let spec = parse_checked::<Spec>(spec);
+        Ok(estimates::later_stages(&spec.video, source, source_size::frame_count(&spec.input, blobs)?))
     }
 
     fn reduce(&self, past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fault> {

@@ -45,6 +45,53 @@ impl SourceSize {
     }
 }
 
+/// Returns the number of frames that an MP4, MOV or Matroska header implies, if it does. It is only a hint.
+///
+/// # Errors
+/// Fails if the blob cannot be read.
+pub(super) fn frame_count(input: &Digest, blobs: &dyn Blobs) -> Result<Option<u64>, Fault> {
+    let bytes = blobs.bytes(input)?;
+    let mut front = vec![0; HEAD_BYTES.min(bytes) as usize];
+    blobs.read(input, 0, &mut front)?;
+    if front.starts_with(&MATROSKA) {
+        return Ok(matroska_frame_count(&front));
+    }
+    let mut count = 0;
+    for (_, track) in boxes(input, find_box(input, 0..bytes, "moov", blobs)?, blobs)? {
+        // Only a video track has a `vmhd` box, and `stsz` has its number of frames at offset 8.
+        if !find_box(input, track.clone(), "mdia/minf/vmhd", blobs)?.is_empty() {
+            count = count.max(read_u32(input, find_box(input, track, "mdia/minf/stbl/stsz", blobs)?, 8, blobs)?);
+        }
+    }
+    Ok((count > 0).then_some(count.into()))
+}
+
+/// Divides Matroska's `Duration`, which is usually in milliseconds, by the first `DefaultDuration` in nanoseconds.
+fn matroska_frame_count(head: &[u8]) -> Option<u64> {
+    // Each ID is followed by the size of its value.
+    let after = |start: &[u8]| Some(&head[head.windows(start.len()).position(|bytes| bytes == start)? + start.len()..]);
+    let duration_ms = f64::from_be_bytes(*after(&[0x44, 0x89, 0x88])?.first_chunk()?);
+    let frame_ns = u32::from_be_bytes(*after(&[0x23, 0xe3, 0x83, 0x84])?.first_chunk()?);
+    Some((duration_ms * 1e6 / f64::from(frame_ns)) as u64).filter(|count| *count > 0)
+}
+
+/// Returns the body of the MP4 box at `path` within `range`, or an empty range if it is missing.
+pub(super) fn find_box(input: &Digest, range: Range<u64>, path: &str, blobs: &dyn Blobs) -> Result<Range<u64>, Fault> {
+    path.split('/').try_fold(range, |range, name| {
+        let found = boxes(input, range, blobs)?.into_iter().find(|(found, _)| found == name.as_bytes());
+        Ok(found.map_or(0..0, |(_, body)| body))
+    })
+}
+
+/// Reads a number at `offset` in the body of an MP4 box, or returns 0 if the box is too short.
+pub(super) fn read_u32(input: &Digest, body: Range<u64>, offset: u64, blobs: &dyn Blobs) -> Result<u32, Fault> {
+    let mut bytes = [0; 4];
+    if body.start + offset + 4 <= body.end {
+        blobs.read(input, body.start + offset, &mut bytes)?;
+    }
+    Ok(u32::from_be_bytes(bytes))
+}
+
 /// The type of an MP4 box, and the range of its body in the file.
 type Atom = ([u8; 4], Range<u64>);
 

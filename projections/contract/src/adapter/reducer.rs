@@ -32,6 +32,27 @@ impl Reliance {
     }
 }
 
+/// An estimate of a stage that cannot be planned yet.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct LaterStage {
+    /// The CPU time of all of its shards, according to the adapter's cost model.
+    pub ns: u64,
+    /// The most shards that it would be split into, which is at least 1.
+    pub shards_max: u64,
+}
+
+impl LaterStage {
+    /// Describes a stage that has a single shard.
+    pub fn single(ns: u64) -> LaterStage {
+        LaterStage { ns, shards_max: 1 }
+    }
+
+    /// Describes a stage of independent units of work, which take `cell_ns` each.
+    pub fn of_cells(cells: u64, cell_ns: u64) -> LaterStage {
+        LaterStage { ns: cells.saturating_mul(cell_ns), shards_max: cells.max(1) }
+    }
+}
+
 /// The part of an adapter for a built-in kind that combines results. It merges the shards' results into an
 /// [`Accumulator`] for each stage, and finally computes the job's result document from those.
 pub trait Reducer: Adapter {
@@ -56,6 +77,14 @@ pub trait Reducer: Adapter {
     /// Returns the expected number of stages, given the plan of the first. It is used only to show progress.
     fn stage_count(&self, _spec: &[u8], _first: &[u8]) -> u32 {
         1
+    }
+
+    /// Estimates the stages that follow the first, for a dry run. No decision depends on this.
+    ///
+    /// # Errors
+    /// If an input cannot be read.
+    fn later_stages(&self, _spec: &[u8], _first: &[u8], _blobs: &dyn Blobs) -> Result<Vec<LaterStage>, Fault> {
+        Ok(Vec::new())
     }
 
     /// Builds the result document once all stages are complete. This may be slow and may store blobs.

@@ -13,7 +13,8 @@ const COLUMNS: &[Column<Plan>] = &[
     field!("plan", digest),
     column("shards", |plan| {
         let bound = if plan.shards.duration_basis == EstimateBasis::TimeLimit { "at most" } else { "about" };
-        format!("{}, {bound} {} each", plan.shards.count, span(plan.shards.duration.p50_ms as u64))
+        let stage = if plan.credits.expected.is_some() { " in the first stage" } else { "" };
+        format!("{}{stage}, {bound} {} each", plan.shards.count, span(plan.shards.duration.p50_ms as u64))
     }),
     wide_if(column("cost", |plan| plan.credits.to_string()), |plan| plan.credits.unlimited),
     column("duration", estimated_duration),
