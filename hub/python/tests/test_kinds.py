@@ -203,8 +203,14 @@ def test_losses_by_group_have_the_labels_of_the_exposure(hub: forge_hub.Client, 
     exposure = pd.DataFrame({"lat": 25.6, "lon": -80.3, "value": 1e6, **columns}).set_index("id")
     curves = {1: {"v": [0], "mdr": np.array([0.25])}, 2: {"v": [0], "mdr": [0.5]}}
     fields = {"vulnerability_by": "kind", "vulnerabilities": curves, "wind_threshold": 0, "return_periods": []}
-    groups = hub.kinds.cat_model(storm, exposure, years=8, group_by=group_by, **fields).result().groups
+    exports = {"years_simulated": 100, "export": ["ylt", "group_elt"]}
+    losses = hub.kinds.cat_model(storm, exposure, years=8, group_by=group_by, **fields, **exports).result()
+    groups, group_elt, ylt = losses.groups, losses.group_elt, losses.ylt
     assert groups is not None
+    assert group_elt is not None
+    assert ylt is not None
+    assert (group_elt["rate"] * group_elt["loss"]).to_dict() == groups["aal"].to_dict()
+    assert set(ylt["loss"]) == {1e6}
     labels = exposure.reset_index().set_index(group_by).index
     assert groups["aal"].to_dict() == dict(zip(labels, [31_250, 62_500, 31_250], strict=True))
 

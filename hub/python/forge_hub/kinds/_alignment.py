@@ -221,8 +221,7 @@ def cat_model(spec: Spec) -> Label | None:
         spec["vulnerability"] = _curve(spec["vulnerability"])
     if isinstance(spec.get("vulnerabilities"), Mapping):
         spec["vulnerabilities"] = {str(name): _curve(curve) for name, curve in spec["vulnerabilities"].items()}
-    if isinstance(spec.get("group_by"), str):
-        spec["group_by"] = [spec["group_by"]]
+    spec.update({name: [spec[name]] for name in ("group_by", "export") if isinstance(spec.get(name), str)})
     ids = None
     if is_a(spec.get("tracks"), "pandas", "DataFrame"):
         spec["tracks"], ids = _storms(spec["tracks"], spec.get("tracks_columns", {}))
@@ -247,10 +246,11 @@ def cat_model(spec: Spec) -> Label | None:
         elt = losses.elt
         if ids is not None:
             elt = elt.assign(storm_id=list(map(_typed(ids), elt["storm_id"])))
-        groups = losses.groups
-        for name, values in labels.items():
-            groups = groups.rename(index=_typed(values), level=str(name).strip())
-        return dataclasses.replace(losses, elt=elt, groups=groups)
+        tables = {name: table for name in ("groups", "group_elt") if (table := getattr(losses, name)) is not None}
+        for column, values in labels.items():
+            level = str(column).strip()
+            tables = {name: table.rename(index=_typed(values), level=level) for name, table in tables.items()}
+        return dataclasses.replace(losses, elt=elt, **tables)
 
     return label
 

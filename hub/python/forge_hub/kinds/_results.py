@@ -185,6 +185,10 @@ class Losses:
     groups : pandas.DataFrame or None
         With `group_by`, each group's ``aal``, ``aal_stderr``, ``ground_up_aal`` and ``ground_up_aal_stderr``, indexed
         by its labels. ``math.fsum(groups.aal)`` equals `aal`.
+    ylt : pandas.DataFrame or None
+        With ``export=["ylt"]``, the year loss table: a row for each damaging event of each simulated year.
+    group_elt : pandas.DataFrame or None
+        With ``export=["group_elt"]``, each event's losses in each group that it damages, indexed like `groups`.
     """
 
     aal: float
@@ -194,6 +198,8 @@ class Losses:
     document: Document
     attrs: dict[str, Any] = field(default_factory=dict, compare=False)
     groups: pandas.DataFrame | None = None
+    ylt: pandas.DataFrame | None = None
+    group_elt: pandas.DataFrame | None = None
 
     def __repr__(self) -> str:
         return f"AAL {self._rounded_aal()} from {len(self.elt):,} events\n{self._rounded_curves().to_string()}"
@@ -315,7 +321,12 @@ def _estimate(_: Transport, document: Document) -> Estimate:
 def _array(transport: Transport, file: Document) -> Any:
     import numpy
 
-    return numpy.load(_blobs.read_blob(transport, file["digest"]), allow_pickle=False)
+    # The array uses the download's own memory, which `numpy.load` would copy. The hub writes version 1.0 of the format.
+    contents = _blobs.read_blob(transport, file["digest"])
+    numpy.lib.format.read_magic(contents)
+    shape, is_fortran, dtype = numpy.lib.format.read_array_header_1_0(contents)
+    values = numpy.frombuffer(contents.getbuffer(), dtype, math.prod(shape), contents.tell())
+    return values.reshape(shape, order="F" if is_fortran else "C")
 
 
 def _eofs(transport: Transport, document: Document) -> Any:
@@ -358,19 +369,28 @@ def _losses(transport: Transport, document: Document) -> Losses:
     elt = pandas.read_csv(file, dtype={"storm_id": str}, keep_default_na=False, float_precision="round_trip")
     elt["storm_id"] = elt["storm_id"].map(_unguarded)
     frame = pandas.DataFrame(curves).rename_axis("return_period")
-    return Losses(document["aal"], document["aal_stderr"], frame, elt, document, groups=_groups(transport, document))
+    ylt = None
+    if document.get("ylt"):
+        ylt = pandas.read_csv(_blobs.read_blob(transport, document["ylt"]["digest"]), float_precision="round_trip")
+    groups, group_elt = (_by_group(transport, document, name) for name in ("groups", "group_elt"))
+    if group_elt is not None:
+        group_elt = group_elt.astype({"track": int, "member": int})
+    aal, stderr = document["aal"], document["aal_stderr"]
+    return Losses(aal, stderr, frame, elt, document, groups=groups, ylt=ylt, group_elt=group_elt)
 
 
-def _groups(transport: Transport, document: Document) -> pandas.DataFrame | None:
+def _by_group(transport: Transport, document: Document, name: str) -> pandas.DataFrame | None:
+    """Read a table whose first columns are the labels of groups, if the document has it."""
     import pandas
 
-    if not document.get("groups"):
+    if not document.get(name):
         return None
-    file = _blobs.read_blob(transport, document["groups"]["digest"])
-    table = pandas.read_csv(file, dtype=str, keep_default_na=False)
-    table = table.apply(lambda column: column.map(_unguarded)).rename(columns=_unguarded)
-    label_count = len(document["largest_groups"][0]["label"])
-    return table.set_index(list(table.columns[:label_count])).astype(float)
+    file = _blobs.read_blob(transport, document[name]["digest"])
+    table = pandas.read_csv(file, dtype=str, keep_default_na=False).rename(columns=_unguarded)
+    labels = list(table.columns[: len(document["largest_groups"][0]["label"])])
+    table[labels] = table[labels].apply(lambda column: column.map(_unguarded))
+    # pandas numbers a column that has the name of a label, such as `rate`.
+    return table.set_index(labels).astype(float).rename(columns=lambda name: name.removesuffix(".1"))
 
 
 def _video(transport: Transport, document: Document) -> Video:

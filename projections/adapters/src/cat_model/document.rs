@@ -3,6 +3,7 @@
 use super::curves::{Annual, Exceedance, Interval};
 use super::elt::{self, ROW_BYTES, Row, floats};
 use super::ensemble::Ensemble;
+use super::exports::{self, Export};
 use super::formats::{Events, Parsed, YEAR_BYTES};
 use super::groups;
 use super::memory;
@@ -125,10 +126,18 @@ pub fn document(
         groups: None,
         group_count: None,
         largest_groups: None,
+        ylt: None,
+        group_elt: None,
         warnings,
     };
     if let (Some(grouping), Some(labels)) = (&stage.grouping, parsed.labels) {
         groups::add_to_result(&mut result, spec, grouping, labels, &results, blobs)?;
+        if spec.export.contains(&Export::GroupElt) {
+            result.group_elt = Some(exports::group_table(spec, stage, labels, &results, blobs)?);
+        }
+    }
+    if let Some(years) = years.filter(|_| spec.export.contains(&Export::Ylt)) {
+        result.ylt = Some(exports::year_table(&results, &ShardResults::of(years), cells, blobs)?);
     }
     Ok(result.encode())
 }

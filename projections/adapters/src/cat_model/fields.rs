@@ -143,6 +143,9 @@ pub fn describe() -> Kind {
             )
             .unit("years"),
             with_default("return_periods", list(between(1.0, PERIOD_MAX), 0..=PERIODS_MAX), json!([10, 25, 50, 100, 250]), "Return periods to report, in ascending order.").unit("years"),
+            with_default("export", list(Type::Enum(&["ylt", "group_elt"]), 0..=2), json!([]), "Further tables to \
+                write: `ylt` has the events of each simulated year, and `group_elt` each event's loss in each group. \
+                Each may have up to ten million rows."),
             with_default("seed", Type::Seed, 0, "Random seed. The same seed reproduces the same result."),
             with_default(
                 "stream",

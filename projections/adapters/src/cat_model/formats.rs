@@ -329,6 +329,8 @@ pub enum Payload {
         tracks: TrackBlob,
         exposure: ExposureBlob,
         grouping: Option<Grouping>,
+        /// Whether the result lists each event's loss in each group.
+        lists_groups: bool,
         first: u64,
         count: u64,
     },
@@ -337,13 +339,15 @@ pub enum Payload {
         event_count: u64,
         seed: u64,
         stream: u64,
+        /// Whether the result lists the events of each year.
+        lists_events: bool,
         first: u64,
         count: u64,
     },
 }
 
 /// The result of a shard of events or years: a cell count and the blob that holds the rows, followed by any
-/// [records of groups](super::groups).
+/// [exported rows](super::exports) and [records of groups](super::groups).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ShardResult {
     pub cells: u64,

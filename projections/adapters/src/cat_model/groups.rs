@@ -9,7 +9,8 @@
 //! Source: J. von Neumann et al., "The mean square successive difference", Ann. Math. Stat. 12 (1941) 153.
 
 use super::classes::SEPARATOR;
-use super::elt::{ROW_BYTES, pieces_from};
+use super::elt::pieces_from;
+use super::exports::group_losses_end;
 use super::formats::{ShardResult, decode};
 use super::result::{CatModelResult, Group};
 use super::spec::Spec;
@@ -128,12 +129,17 @@ impl Record {
 }
 
 /// Calls `on_record` with each group's loss sums in a shard's result. In the result's blob, these records follow the
-/// rows of the event loss table.
+/// rows of the event loss table and any exported rows.
 ///
 /// # Errors
 /// Fails if the blob cannot be read.
-pub fn each_record(part: ShardResult, blobs: &dyn Blobs, mut on_record: impl FnMut(Record)) -> Result<(), Fault> {
-    let start = part.cells * ROW_BYTES as u64;
+pub fn each_record(
+    spec: &Spec,
+    part: ShardResult,
+    blobs: &dyn Blobs,
+    mut on_record: impl FnMut(Record),
+) -> Result<(), Fault> {
+    let (_, start) = group_losses_end(spec, part, blobs)?;
     let count = blobs.bytes(&part.blob)?.saturating_sub(start) / RECORD_BYTES as u64;
     for piece in pieces_from(blobs, part.blob, start, count) {
         piece?.iter().map(Record::decode).for_each(&mut on_record);
@@ -157,7 +163,7 @@ pub fn add_to_result(
     let mut sums = alloc::vec![Sums::default(); grouping.groups as usize];
     for part in events.parts() {
         let part = decode(part).expect("folded results have been checked");
-        each_record(part, blobs, |record| sums[record.group as usize].add(&record.sums))?;
+        each_record(spec, part, blobs, |record| sums[record.group as usize].add(&record.sums))?;
     }
     let totals = [&result.gross, result.ground_up.as_ref().unwrap_or(&result.gross)].map(|losses| losses.aal.0);
     let aals = [0, 1].map(|perspective| {
@@ -196,7 +202,7 @@ pub fn add_to_result(
 }
 
 /// Appends each value of a label as a CSV field with its comma.
-fn write_label(label: &str, out: &mut String) {
+pub(super) fn write_label(label: &str, out: &mut String) {
     for value in label.split(SEPARATOR) {
         out.push_str(&csv::cell(value));
         out.push(',');

@@ -12,6 +12,7 @@ mod document;
 mod doubts;
 pub mod elt;
 mod ensemble;
+pub mod exports;
 pub mod exposure;
 pub(crate) mod fields;
 pub mod formats;
@@ -50,8 +51,8 @@ use alloc::boxed::Box;
 use alloc::vec::Vec;
 use core::ops::Range;
 use forge_contract::adapter::{
-    Accumulator, Adapter, Blobs, CheckedSpec, ExecutionModel, Fault, JobProgress, Metadata, Plan, PlanHints, Reducer,
-    Reliance, ShardCosts, SpecFault, UploadLimit,
+    Accumulator, Adapter, Blobs, CheckedSpec, ExecutionModel, Fault, JobProgress, LaterStage, Metadata, Plan,
+    PlanHints, Reducer, Reliance, ShardCosts, SpecFault, UploadLimit,
 };
 use forge_event::{Digest, FailureCode, Resources, ShardIndex};
 use forge_spec::canonical::{canonical, parse_checked};
@@ -143,8 +144,11 @@ impl Adapter for CatModel {
         plan::stage(&plan.body).costs()
     }
 
-    fn shard_resources(&self, _spec: &[u8], plan: &Plan) -> Resources {
-        crate::memory::shard_resources(memory::kernel_bytes(&plan::stage(&plan.body)))
+    fn shard_resources(&self, spec: &[u8], plan: &Plan) -> Resources {
+        let stage = plan::stage(&plan.body);
+        let cells = stage.range(0).map_or(0, |(_, count)| count);
+        let export_bytes = exports::bytes_max(&parse_checked(spec), &stage, cells);
+        crate::memory::shard_resources(memory::kernel_bytes(&stage) + export_bytes)
     }
 
     fn metadata(&self, spec: &[u8], plans: &[&[u8]]) -> Metadata {
@@ -172,10 +176,13 @@ impl Adapter for CatModel {
     }
 
     fn is_permanent(&self, code: FailureCode) -> bool {
-        code == FailureCode::InvalidInput || DOUBTS.contains(&code.name())
+        matches!(code, FailureCode::InvalidInput | FailureCode::TooLarge) || DOUBTS.contains(&code.name())
     }
 
-    fn advice(&self, _code: FailureCode) -> &'static str {
+    fn advice(&self, code: FailureCode) -> &'static str {
+        if code == FailureCode::TooLarge {
+            return "use fewer simulated years, members or groups, or leave the table out of `export`";
+        }
         "fix the file and submit the job again; only the start of a large file is validated at submission"
     }
 
@@ -187,7 +194,7 @@ impl Adapter for CatModel {
         plan::stage(plan).blobs()
     }
 
-    fn shard_uploads(&self, _spec: &[u8], plan: &[u8], shard: ShardIndex) -> UploadLimit {
+    fn shard_uploads(&self, spec: &[u8], plan: &[u8], shard: ShardIndex) -> UploadLimit {
         let stage = plan::stage(plan);
         if let Stage::Parse { files, file_bytes } = stage {
             let (tracks, exposure) = memory::parsed_max(file_bytes);
@@ -195,9 +202,9 @@ impl Adapter for CatModel {
             return UploadLimit { bytes: tracks.bytes() + exposure.bytes() + texts_bytes, blobs: 4 };
         }
         let cells = stage.range(shard).map_or(0, |(_, count)| count);
-        if let Some(grouping) = stage.grouping() {
-            let records_bytes = u64::from(grouping.groups) * groups::RECORD_BYTES as u64;
-            return UploadLimit::one_blob(cells * stage.cell_bytes() + records_bytes);
+        let records_bytes = stage.grouping().map_or(0, |it| u64::from(it.groups) * groups::RECORD_BYTES as u64);
+        if let appended_bytes @ 1.. = records_bytes + exports::bytes_max(&parse_checked(spec), &stage, cells) {
+            return UploadLimit::one_blob(cells * stage.cell_bytes() + appended_bytes);
         }
         // An attempt uploads one blob per checkpoint, and one for its result. A checkpoint holds all cells computed so
         // far, so any of these blobs can be as large as the result.
@@ -229,11 +236,12 @@ impl Adapter for CatModel {
 }
 
 impl Reducer for CatModel {
-    fn resumable_cells(&self, _spec: &[u8], plan: &[u8], shard: ShardIndex) -> Option<u64> {
+    fn resumable_cells(&self, spec: &[u8], plan: &[u8], shard: ShardIndex) -> Option<u64> {
         match plan::stage(plan) {
             Stage::Parse { .. } => None,
             // Each checkpoint would hold the records of all groups.
             stage if stage.grouping().is_some() => None,
+            Stage::Years(_) if parse_checked::<Spec>(spec).export.contains(&exports::Export::Ylt) => None,
             stage => stage.range(shard).map(|(_, count)| count),
         }
     }
@@ -246,6 +254,10 @@ impl Reducer for CatModel {
         let parse_stages = if matches!(plan::stage(first), Stage::Parse { .. }) { 1 } else { 0 };
         let year_stages = if parse_checked::<Spec>(spec).years_simulated.is_some() { 1 } else { 0 };
         parse_stages + 1 + year_stages
+    }
+
+    fn later_stages(&self, spec: &[u8], first: &[u8], blobs: &dyn Blobs) -> Result<Vec<LaterStage>, Fault> {
+        plan::later_stages(&loaded(spec, blobs)?, plan::stage(first), blobs)
     }
 
     fn reduce(&self, past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fault> {

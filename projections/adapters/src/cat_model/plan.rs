@@ -1,6 +1,7 @@
 //! Validates the input files and plans the stages.
 
 use super::elt::{self, ROW_BYTES, Row};
+use super::exports::{self, Export};
 use super::formats::{
     EVENT_BYTES, Events, Files, Grid, Hazard, Parsed, Payload, RATE_MAX, SHARD_CELLS_MAX, ShardResult, Stage,
     YEAR_BYTES, Years, decode, encode,
@@ -18,7 +19,7 @@ use alloc::boxed::Box;
 use alloc::vec::Vec;
 use alloc::{format, vec};
 use core::ops::Range;
-use forge_contract::adapter::{Blobs, Fault, FinishedStage, Plan, PlanHints, ShardCosts, SpecFault};
+use forge_contract::adapter::{Blobs, Fault, FinishedStage, LaterStage, Plan, PlanHints, ShardCosts, SpecFault};
 use forge_event::{Digest, FailureCode, ShardIndex};
 use forge_spec::faults::{Faults, FileFault};
 
@@ -221,6 +222,7 @@ pub fn years(
         }
         Ok(bytes)
     }))?;
+    exports::check_years(spec, years, rate)?;
     let stage = Years {
         shards: equal_shards(years, year_ns(rate_of_all), hints),
         year_ns: year_ns(rate_of_all),
@@ -230,6 +232,39 @@ pub fn years(
         loss_min: if loss_min.is_finite() { loss_min } else { 0.0 },
     };
     Ok(Plan { shard_count: stage.shards.count(), body: encode(&Stage::Years(stage)), last: true })
+}
+
+/// Estimates the stages after the `first`. Files that the hub does not parse in full are assumed to go on as they begin.
+///
+/// # Errors
+/// If a file cannot be read.
+pub fn later_stages(spec: &Spec, first: Stage, blobs: &dyn Blobs) -> Result<Vec<LaterStage>, Fault> {
+    let mut stages = Vec::new();
+    let (parsed, tracks) = match first {
+        Stage::Parse { file_bytes, .. } => {
+            memory::reserve_inputs(spec, blobs)?;
+            let mut parsed = inputs::check(&Files::of(spec), blobs)
+                .map_err(|faults| Fault::new(faults[0].code, faults[0].detail.as_str()))?;
+            let [track_scale, exposure_scale] = file_bytes.map(|bytes| (bytes as f64 / HUB_BYTES_MAX as f64).max(1.0));
+            parsed.tracks.count = parsed.tracks.count.max(1);
+            parsed.exposure.points = (f64::from(parsed.exposure.points) * exposure_scale) as u32;
+            parsed.work.pairs = (parsed.work.pairs as f64 * exposure_scale) as u64;
+            let tracks = (f64::from(parsed.tracks.count) * track_scale) as u64;
+            stages.push(LaterStage::of_cells(tracks.saturating_mul(spec.cells_per_track()), event_ns(spec, &parsed)));
+            (parsed, tracks)
+        }
+        Stage::Events(Events { parsed, grid, .. }) => (parsed, grid.tracks.into()),
+        Stage::Years(_) | Stage::Part { .. } => return Ok(stages),
+    };
+    if let Some(years) = spec.years_simulated {
+        let rate = match (&spec.rates, spec.years) {
+            (Some(Rates::Each(rates)), _) => total(rates.iter().copied()),
+            (_, Some(record_years)) => tracks as f64 / record_years,
+            _ => f64::from(parsed.tracks.count) / parsed.span().unwrap_or(1.0),
+        };
+        stages.push(LaterStage::of_cells(years, year_ns(rate.min(RATE_MAX))));
+    }
+    Ok(stages)
 }
 
 /// Reads the fixed-size records of a finished stage (rows of the event loss table, or simulated years), in order and in
@@ -329,6 +364,7 @@ impl Stage {
                 tracks: stage.parsed.tracks,
                 exposure: stage.parsed.exposure,
                 grouping: stage.grouping,
+                lists_groups: spec.export.contains(&Export::GroupElt),
                 first,
                 count,
             },
@@ -337,6 +373,7 @@ impl Stage {
                 event_count: stage.event_count,
                 seed: spec.seed,
                 stream: spec.stream,
+                lists_events: spec.export.contains(&Export::Ylt),
                 first,
                 count,
             },

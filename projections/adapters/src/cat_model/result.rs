@@ -28,6 +28,9 @@ pub struct CatModelResult {
     pub groups: Option<File>,
     pub group_count: Option<u64>,
     pub largest_groups: Option<Vec<Group>>,
+    /// The CSV files that the spec's `export` asks for.
+    pub ylt: Option<File>,
+    pub group_elt: Option<File>,
     pub warnings: Vec<String>,
 }
 
@@ -156,6 +159,18 @@ impl Document for CatModelResult {
             ),
             optional("group_count", unsigned(), "Number of groups of locations that `group_by` defines."),
             optional("largest_groups", list_of(Type::Object(group)), "The 10 groups with the largest gross AAL."),
+            optional(
+                "ylt",
+                File::describe(),
+                "With `export=ylt`, the year loss table as CSV, with a row for each damaging event of each simulated \
+                 year: `year` (from 1), `track`, `member`, `loss` and `ground_up_loss`.",
+            ),
+            optional(
+                "group_elt",
+                File::describe(),
+                "With `export=group_elt`, a row of CSV for each group that an event damages: the columns of \
+                 `group_by`, `track`, `member`, `rate`, `loss` and `ground_up_loss`.",
+            ),
             warnings_field(),
         ]);
         fields
@@ -205,6 +220,12 @@ impl Document for CatModelResult {
         report.statistic("Total exposure", large(self.total_value.0));
         report.statistic("Events", grouped(self.cells));
         report.file("elt", "Event loss table", "csv", self.elt);
+        if let Some(file) = self.ylt {
+            report.file("ylt", "Year loss table", "csv", file);
+        }
+        if let Some(file) = self.group_elt {
+            report.file("group_elt", "Event losses by group", "csv", file);
+        }
         report.plot_hint = Some("submit the job with `return_periods=[10,50,100]` to get EP curves");
         let sections = match &self.ground_up {
             None => vec![("EP curves", &self.gross)],

@@ -1,6 +1,7 @@
 //! The spec of a catastrophe model.
 
 use super::DOUBTS;
+use super::exports::Export;
 use super::fields::describe;
 use super::formats::Perturb;
 use super::mapping::{self, Mapping};
@@ -111,6 +112,9 @@ pub struct Spec {
     /// The exposure columns whose values together define a group of locations.
     #[serde(default)]
     pub group_by: Vec<String>,
+    /// The optional tables to write, sorted.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub export: Vec<Export>,
 }
 
 /// A value of [`Spec::vulnerabilities`].
@@ -172,6 +176,16 @@ impl Spec {
         let mut spec: Spec = describe().read(&without_minus_zero(value), faults)?;
         spec.waive.sort_unstable_by_key(|code| code.name());
         spec.waive.dedup();
+        spec.export.sort_unstable();
+        spec.export.dedup();
+        if spec.export.contains(&Export::Ylt) && spec.years_simulated.is_none() {
+            let detail = "a year loss table needs simulated years";
+            faults.add("/spec/export", FailureCode::Conflict, detail, "add `years_simulated=100000`, for example");
+        }
+        if spec.export.contains(&Export::GroupElt) && spec.group_by.is_empty() {
+            let detail = "an event loss table by group needs groups";
+            faults.add("/spec/export", FailureCode::Conflict, detail, "name columns of the exposure in `group_by`");
+        }
         if spec.cells_per_track() == 0 {
             let detail = "the event set is empty because `members` is 0 and `include_original` is false";
             let fix = "set `members=1` or more, or `include_original=true`";

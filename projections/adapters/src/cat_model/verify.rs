@@ -5,6 +5,7 @@
 
 use super::classes::labels_bytes_max;
 use super::elt::{ROW_BYTES, Row, floats, pieces};
+use super::exports::{self, Export, OCCURRENCE_BYTES};
 use super::formats::{Events, Files, Parsed, ShardResult, Stage, YEAR_BYTES, Years, decode};
 use super::groups::{EVENT_UNITS_MAX, Grouping, RECORD_BYTES, Record, Sums, each_record};
 use super::inputs::WARNINGS_BYTES_MAX;
@@ -32,7 +33,7 @@ pub const WIND: u32 = 1 << 5;
 pub const HITS: u32 = 1 << 6;
 /// Failed check: a ground-up loss exceeds the damage that the peak wind can cause.
 pub const DAMAGE: u32 = 1 << 7;
-/// Failed check: the gross or ground-up loss of a simulated year is impossible.
+/// Failed check: the gross or ground-up loss of a simulated year is impossible, or its events are.
 pub const YEAR: u32 = 1 << 8;
 /// Failed check: the loss sums of the groups of locations are malformed, or do not add up to the losses of the events.
 pub const GROUPS: u32 = 1 << 9;
@@ -98,11 +99,19 @@ pub fn check_blob(spec: &Spec, plan: &[u8], shard: ShardIndex, result: &[u8], bl
     }
     let Some(part) = decode::<ShardResult>(result) else { return Ok(FORM) };
     let Some((first, count)) = stage.range(shard) else { return Ok(COUNT) };
-    let Some(records_bytes) = blobs.bytes(&part.blob)?.checked_sub(count * stage.cell_bytes()) else {
-        return Ok(LENGTH);
+    let part = ShardResult { cells: count, ..part };
+    let is_events = matches!(stage.whole(), Stage::Events(_));
+    let (group_loss_count, rows_end) =
+        if is_events { exports::group_losses_end(spec, part, blobs)? } else { (0, count * stage.cell_bytes()) };
+    // The rest of the blob has the records of groups, or the occurrences of events.
+    let groups = stage.grouping().map_or(0, |grouping| grouping.groups);
+    let (item_bytes, rest_bytes_max) = if is_events {
+        (RECORD_BYTES as u64, u64::from(groups) * RECORD_BYTES as u64)
+    } else {
+        (OCCURRENCE_BYTES as u64, exports::bytes_max(spec, &stage, count))
     };
-    let groups = stage.grouping().map_or(0, |grouping| u64::from(grouping.groups));
-    if !records_bytes.is_multiple_of(RECORD_BYTES as u64) || records_bytes > groups * RECORD_BYTES as u64 {
+    let rest_bytes = blobs.bytes(&part.blob)?.checked_sub(rows_end);
+    if !rest_bytes.is_some_and(|bytes| bytes.is_multiple_of(item_bytes) && bytes <= rest_bytes_max) {
         return Ok(LENGTH);
     }
     let mut failed_checks = 0;
@@ -118,12 +127,20 @@ pub fn check_blob(spec: &Spec, plan: &[u8], shard: ShardIndex, result: &[u8], bl
             if let Some(grouping) = &stage.grouping
                 && failed_checks == 0
             {
-                failed_checks = group_bits(grouping, ShardResult { cells: count, ..part }, blobs)?;
+                failed_checks = group_bits(spec, grouping, part, blobs)?;
+                if spec.export.contains(&Export::GroupElt)
+                    && !exports::are_group_losses_valid(part, first, group_loss_count, groups, blobs)?
+                {
+                    failed_checks |= GROUPS;
+                }
             }
         }
         Stage::Years(stage) => {
             for piece in pieces::<YEAR_BYTES>(blobs, part.blob, count) {
                 failed_checks = piece?.iter().fold(failed_checks, |bits, year| bits | year_bits(stage, floats(year)));
+            }
+            if spec.export.contains(&Export::Ylt) && !exports::are_occurrences_valid(stage, part, first, blobs)? {
+                failed_checks |= YEAR;
             }
         }
         Stage::Parse { .. } | Stage::Part { .. } => panic!("only events and years have partial plans"),
@@ -156,7 +173,7 @@ fn row_bits(spec: &Spec, stage: &Events, cell: u64, row: &Row) -> u32 {
 
 /// Returns [`GROUPS`] if a result's per-group loss sums are malformed or do not add up to the losses in its rows, and
 /// otherwise 0. The rows must have passed their own checks.
-fn group_bits(grouping: &Grouping, part: ShardResult, blobs: &dyn Blobs) -> Result<u32, Fault> {
+fn group_bits(spec: &Spec, grouping: &Grouping, part: ShardResult, blobs: &dyn Blobs) -> Result<u32, Fault> {
     let mut of_rows = Sums::default();
     let mut truncations = 0;
     for piece in pieces::<ROW_BYTES>(blobs, part.blob, part.cells) {
@@ -173,7 +190,7 @@ fn group_bits(grouping: &Grouping, part: ShardResult, blobs: &dyn Blobs) -> Resu
     let mut of_groups = Sums::default();
     let mut previous = None;
     let mut is_valid = true;
-    each_record(part, blobs, |Record { group, sums }| {
+    each_record(spec, part, blobs, |Record { group, sums }| {
         let [gross, ground_up] = sums.aal;
         is_valid &= previous < Some(group) && group < grouping.groups;
         is_valid &= gross <= ground_up && sums.squares.iter().all(|squares| *squares <= squares_max);

@@ -2,6 +2,7 @@
 
 mod footprint;
 mod geo;
+mod group_losses;
 mod perturb;
 mod portfolio;
 mod resample;
@@ -27,6 +28,7 @@ use forge_adapters::cat_model::spec::MEMBERS_MAX;
 use forge_adapters::cat_model::tracks::{NODE_BYTES, Node, TRACK_NODES_MAX};
 use forge_contract::adapter::{Blobs, Fault};
 use forge_event::{Digest, FailureCode};
+use group_losses::GroupLosses;
 use perturb::Walk;
 use portfolio::Portfolio;
 use tally::Tally;
@@ -47,7 +49,7 @@ pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
 pub fn run_with(simd: Simd, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     match decode(payload).ok_or(Stop::BadPayload)? {
         Payload::Parse(files) => parse(&files, host),
-        Payload::Events { hazard, grid, tracks, exposure, grouping, first, count } => {
+        Payload::Events { hazard, grid, tracks, exposure, grouping, lists_groups, first, count } => {
             let groups = grouping.map_or(1, |grouping| grouping.groups);
             let end = first.checked_add(count).ok_or(Stop::BadPayload)?;
             let is_valid = hazard.curves.iter().all(|curve| curve.is_valid())
@@ -59,13 +61,13 @@ pub fn run_with(simd: Simd, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u
                 return Err(Stop::BadPayload);
             }
             let portfolio = Portfolio::read(&exposure, hazard.curves.len(), groups, host)?;
-            events(&Shard { simd, hazard, grid, tracks, portfolio, grouping }, first, count, host)
+            events(&Shard { simd, hazard, grid, tracks, portfolio, grouping, lists_groups }, first, count, host)
         }
-        Payload::Years { events, event_count, seed, stream, first, count } => {
+        Payload::Years { events, event_count, seed, stream, lists_events, first, count } => {
             if !(1..=SHARD_CELLS_MAX).contains(&count) || first.checked_add(count).is_none() {
                 return Err(Stop::BadPayload);
             }
-            years::run(&events, event_count, Generator::new(seed, stream), first, count, host)
+            years::run(&events, event_count, Generator::new(seed, stream), first..first + count, lists_events, host)
         }
     }
 }
@@ -120,18 +122,20 @@ struct Shard {
     tracks: TrackBlob,
     portfolio: Portfolio,
     grouping: Option<Grouping>,
+    lists_groups: bool,
 }
 
 /// Computes `count` rows of the event loss table, starting at storm number `first`, and stores them as a blob. If the
 /// job groups its locations, the blob also holds the summed losses of each group.
 fn events(shard: &Shard, first: u64, count: u64, host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
-    let Shard { simd, hazard, grid, tracks, portfolio, grouping } = shard;
+    let Shard { simd, hazard, grid, tracks, portfolio, grouping, lists_groups } = shard;
     let generator = Generator::new(hazard.seed, hazard.stream);
     let mut rows = Vec::with_capacity(count as usize * ROW_BYTES);
     let mut footprint = Footprint::new(*simd, portfolio, hazard);
     let mut nodes = Vec::new();
     let mut walk = None;
     let mut tally = grouping.map(|grouping| Tally::new(grouping.groups));
+    let mut group_losses = lists_groups.then(GroupLosses::default);
     // The tally compares each event with the previous one of its track, even if that belongs to another shard.
     let continues_track = !first.is_multiple_of(grid.cells_per_track);
     let start = if tally.is_some() && continues_track { first - 1 } else { first };
@@ -156,7 +160,16 @@ fn events(shard: &Shard, first: u64, count: u64, host: &mut dyn Host) -> Result<
         let losses = match &mut tally {
             None => footprint.take_losses(|_, _| {}),
             Some(tally) => {
-                let losses = footprint.take_losses(|group, losses| tally.add(group, losses));
+                let mut listed = group_losses.as_mut().filter(|_| cell >= first);
+                let losses = footprint.take_losses(|group, losses| {
+                    tally.add(group, losses);
+                    if let Some(listed) = &mut listed {
+                        listed.add(group, losses);
+                    }
+                });
+                if let Some(listed) = listed {
+                    listed.end_event(cell as u32)?;
+                }
                 if cell >= first {
                     tally.count_event(member > grid.first_member || grid.cells_per_track == 1);
                 }
@@ -180,7 +193,8 @@ fn events(shard: &Shard, first: u64, count: u64, host: &mut dyn Host) -> Result<
     }
     host.progress(count, count)?;
     let records = tally.iter().flat_map(Tally::encode);
-    let (blob, _) = host.blobs().put(&mut core::iter::once(rows).chain(records).map(Ok))?;
+    let group_losses = group_losses.into_iter().flat_map(GroupLosses::into_pieces);
+    let (blob, _) = host.blobs().put(&mut core::iter::once(rows).chain(group_losses).chain(records).map(Ok))?;
     Ok(encode(&ShardResult { cells: count, blob }))
 }
 

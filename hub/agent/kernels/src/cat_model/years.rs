@@ -8,14 +8,16 @@ use super::{checkpoint, unreadable};
 use crate::host::{Host, Stop};
 use crate::random::Generator;
 use alloc::vec::Vec;
+use core::ops::Range;
 use forge_adapters::cat_model::elt::{floats, pieces};
+use forge_adapters::cat_model::exports::Occurrence;
 use forge_adapters::cat_model::formats::{EVENT_BYTES, RATE_MAX, ShardResult, YEAR_BYTES, encode};
 use forge_event::Digest;
 
 /// Number of years between progress reports.
 const BATCH: u64 = 1024;
 
-/// Simulates `years` years, starting at year `first`, and stores the losses of each.
+/// Simulates a range of years, and stores the losses of each. With `lists_events`, their events follow.
 ///
 /// # Errors
 /// Fails if the host does, or with `blob_unreadable` if the events do not match the payload.
@@ -23,10 +25,11 @@ pub fn run(
     events: &Digest,
     event_count: u64,
     generator: Generator,
-    first: u64,
-    years: u64,
+    range: Range<u64>,
+    lists_events: bool,
     host: &mut dyn Host,
 ) -> Result<Vec<u8>, Stop> {
+    let (first, years) = (range.start, range.end - range.start);
     if event_count.checked_mul(EVENT_BYTES as u64) != Some(host.blobs().bytes(events)?) {
         return Err(unreadable("the events"));
     }
@@ -40,17 +43,23 @@ pub fn run(
     }
     let table = Table::new(losses, rates).ok_or_else(|| unreadable("the events"))?;
     let mut year_losses = Vec::with_capacity(years as usize * YEAR_BYTES);
-    for year in first..first + years {
+    let mut occurrences = Vec::new();
+    for year in range {
         if (year - first).is_multiple_of(BATCH) {
             host.progress(year - first, years)?;
-            if year > first {
+            if year > first && !lists_events {
                 checkpoint(host, year - first, years, &year_losses)?;
             }
         }
-        year_losses.extend_from_slice(table.year(&generator, year).map(f64::to_le_bytes).as_flattened());
+        let losses = table.year(&generator, year, |event| {
+            if lists_events {
+                occurrences.extend(Occurrence { year: year as u32, event: event as u32 }.encode());
+            }
+        });
+        year_losses.extend_from_slice(losses.map(f64::to_le_bytes).as_flattened());
     }
     host.progress(years, years)?;
-    let blob = host.put(&year_losses)?;
+    let (blob, _) = host.blobs().put(&mut [year_losses, occurrences].into_iter().map(Ok))?;
     Ok(encode(&ShardResult { cells: years, blob }))
 }
 
@@ -77,8 +86,9 @@ impl Table {
         Some(Table { losses, rates, counts })
     }
 
-    /// Returns one year's aggregate gross and ground-up loss, summed in sampling order.
-    pub fn year(&self, generator: &Generator, year: u64) -> [f64; 2] {
+    /// Returns one year's aggregate gross and ground-up loss, summed in sampling order. Calls `on_event` with the
+    /// position of each event that is drawn.
+    pub fn year(&self, generator: &Generator, year: u64, mut on_event: impl FnMut(usize)) -> [f64; 2] {
         // Each year has its own range of the generator's counters. The top bit keeps them apart from those that perturb
         // tracks.
         let first_block = 1 << 63 | year << 20;
@@ -98,6 +108,7 @@ impl Table {
             } else {
                 self.rates.partition_point(|rate| *rate < total_rate)
             };
+            on_event(event);
             sum = [sum[0] + self.losses[event][0], sum[1] + self.losses[event][1]];
         }
         sum
@@ -140,14 +151,14 @@ mod tests {
     fn zero_total_rate_produces_no_loss() {
         let table = Table::new(Vec::new(), Vec::new()).expect("rates");
         let generator = Generator::new(1, 2);
-        assert!((0..100).all(|year| table.year(&generator, year) == [0.0; 2]));
+        assert!((0..100).all(|year| table.year(&generator, year, drop) == [0.0; 2]));
     }
 
     #[test]
     fn event_with_zero_rate_is_never_sampled() {
         let table = Table::new([[5.0; 2], [1.0; 2], [7.0; 2]].into(), [0.0, 3.0, 3.0].into()).expect("rates");
         let generator = Generator::new(1, 2);
-        let years: Vec<f64> = (0..2000).map(|year| table.year(&generator, year)[0]).collect();
+        let years: Vec<f64> = (0..2000).map(|year| table.year(&generator, year, drop)[0]).collect();
         let mean = years.iter().sum::<f64>() / 2000.0;
         assert!((mean - 3.0).abs() < 0.2, "{mean}");
         assert!(years.iter().all(|y| *y <= 20.0));

@@ -78,7 +78,8 @@ fn corrupt_payload_never_panics() {
     );
     let payload = adapter.payload(&spec, &plan.expect("a plan").body, 1);
     let events = job.blobs.keep([1.5f64, 2.0, 0.25, 2.5, 2.5, 0.5].map(f64::to_le_bytes).as_flattened());
-    let years = encode(&Payload::Years { events, event_count: 2, seed: 1, stream: 2, first: 3, count: 4 });
+    let years =
+        encode(&Payload::Years { events, event_count: 2, seed: 1, stream: 2, lists_events: true, first: 3, count: 4 });
     let mut rejected = 0;
     for payload in [payload, years] {
         assert!(kernel::run(&payload, &mut MemoryHost::new(&job.blobs)).is_ok());

@@ -13,7 +13,7 @@ use forge_kernels::cat_model as kernel;
 use serde_json::{Value, json};
 
 /// Returns the locations of the oracles, with an ID, a region, one of three curves, and policy terms.
-fn portfolio() -> String {
+pub fn portfolio() -> String {
     let mut text = String::from("lat,lon,value,ID,Region,impf_TC,deductible,cover\n");
     for (index, line) in EXPOSURE.lines().skip(1).enumerate() {
         let value: f64 = line.rsplit(',').next().and_then(|value| value.parse().ok()).expect("a value");
@@ -34,7 +34,7 @@ fn table(job: &Job, document: &Value) -> String {
 }
 
 /// Returns a column of numbers from a table whose labels need no quotes.
-fn column(table: &str, name: &str) -> Vec<f64> {
+pub fn column(table: &str, name: &str) -> Vec<f64> {
     let mut lines = table.lines().map(|line| line.split(','));
     let at = lines.next().and_then(|mut names| names.position(|given| given == name)).expect("the column exists");
     lines.map(|mut fields| fields.nth(at).and_then(|field| field.parse().ok()).expect("a number")).collect()

@@ -4,6 +4,7 @@ mod catalogues;
 mod checks;
 mod coverage;
 mod doubts;
+mod exports;
 mod faults;
 mod golden;
 mod groups;
