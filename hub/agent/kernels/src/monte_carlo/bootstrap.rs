@@ -3,13 +3,14 @@
 //! Sample i draws n indices from the Philox blocks from position 2²⁴·i on. Each block yields four, lowest bits
 //! first, by Lemire's unbiased method ("Fast random integer generation in an interval", ACM TOMACS 29, 2019).
 //!
-//! The mean is summed in draw order, with a rounding error far below the sampling error. For the median, the indices
+//! The mean is summed in a fixed order, with a rounding error far below the sampling error. For the median, the indices
 //! refer to the sorted column, so it is enough to count those near its middle, and the total of those below. The median
 //! of an even number of values is the mean of the middle two.
 
 use super::draws::Draws;
 use super::evaluator::Engine;
 use crate::math::vectorized;
+use crate::real::Word;
 use alloc::vec;
 use alloc::vec::Vec;
 use core::ops::Range;
@@ -54,48 +55,64 @@ impl Engine for Resample {
                 let [lower, upper] = middle(likely.clone()).or_else(|| middle(0..count)).expect("indices are in range");
                 self.column[lower].midpoint(self.column[upper])
             } else {
-                let mut sum = 0.0;
-                draw_indices(draws, sample, count, |indices| {
-                    sum = indices.iter().fold(sum, |sum, index| sum + self.column[*index as usize]);
-                });
-                sum / f64::from(count)
+                mean(&self.column, draws, sample, count)
             };
         }
     }
 }
 
-/// Draws `count` indices below `count`, and passes them to `visit` in chunks so that their cache misses overlap.
+/// Returns the mean of a resample of a column of `count` values.
+fn mean(column: &[f64], draws: &Draws, sample: u64, count: u32) -> f64 {
+    // Several sums keep each addition from waiting for the one before.
+    let mut sums = [0.0; 8];
+    draw_indices(draws, sample, count, |indices| {
+        let (groups, rest) = indices.as_chunks::<8>();
+        let mut own = sums;
+        let mut add = |group: &[u32]| own.iter_mut().zip(group).for_each(|(sum, at)| *sum += column[*at as usize]);
+        groups.iter().for_each(|group| add(group));
+        add(rest);
+        sums = own;
+    });
+    sums.iter().sum::<f64>() / f64::from(count)
+}
+
+/// Draws `count` indices below `count`, and passes them to `visit` in chunks so that their cache misses overlap. The
+/// order within a chunk is fixed, but is not that of the draws.
 fn draw_indices(draws: &Draws, sample: u64, count: u32, mut visit: impl FnMut(&[u32])) {
     // Lemire's method: the high half of 32 random bits times `count` is an index. It is unbiased if products whose low
     // half is below 2³² mod `count` are rejected.
     let rejected_below = count.wrapping_neg() % count;
     let mut low = [0; BLOCKS_MAX];
     let mut high = [0; BLOCKS_MAX];
-    let mut indices = [[0; 4]; BLOCKS_MAX];
+    let mut indices = [[0; BLOCKS_MAX]; 4];
     let mut remaining = count as usize;
     let mut position = sample.wrapping_mul(POSITIONS_PER_SAMPLE);
     while remaining > 0 {
         let blocks = remaining.div_ceil(4).next_multiple_of(8).min(BLOCKS_MAX);
         draws.generator.fill(draws.simd, position, &mut low[..blocks], &mut high);
         position = position.wrapping_add(blocks as u64);
-        let product = |half: u64| (half & 0xffff_ffff).wrapping_mul(count.into());
-        let products =
-            |(low, high): (&u64, &u64)| [product(*low), product(low >> 32), product(*high), product(high >> 32)];
-        let words = || low[..blocks].iter().zip(&high);
-        let mut lowest_low_half = u32::MAX;
-        vectorized!(draws.simd, {
-            for (indices, words) in indices.iter_mut().zip(words()) {
-                let [a, b, c, d] = products(words);
-                *indices = [(a >> 32) as u32, (b >> 32) as u32, (c >> 32) as u32, (d >> 32) as u32];
-                lowest_low_half = lowest_low_half.min((a as u32).min(b as u32).min(c as u32).min(d as u32));
-            }
-        });
+        let product = move |half: u64| half.low_half_times(count);
+        let mut accepted = 4 * BLOCKS_MAX;
+        let is_whole_chunk = remaining >= accepted
+            && vectorized!(draws.simd, {
+                let mut lowest_low_half = u32::MAX;
+                for (indices, (words, shift)) in
+                    indices.iter_mut().zip([(&low, 0), (&low, 32), (&high, 0), (&high, 32)])
+                {
+                    for (index, word) in indices.iter_mut().zip(words) {
+                        let product = product(word >> shift);
+                        *index = (product >> 32) as u32;
+                        lowest_low_half = lowest_low_half.min(product as u32);
+                    }
+                }
+                lowest_low_half >= rejected_below
+            });
         let indices = indices.as_flattened_mut();
-        let mut accepted = 4 * blocks;
-        // Rejections are rare, so they are handled by a second, scalar pass.
-        if lowest_low_half < rejected_below {
+        // The last chunk, and the rare one with a rejection, take a scalar pass in the order of the draws.
+        if !is_whole_chunk {
             accepted = 0;
-            for product in words().flat_map(products).filter(|product| *product as u32 >= rejected_below) {
+            let halves = low[..blocks].iter().zip(&high).flat_map(|(low, high)| [*low, low >> 32, *high, high >> 32]);
+            for product in halves.map(product).filter(|product| *product as u32 >= rejected_below) {
                 indices[accepted] = (product >> 32) as u32;
                 accepted += 1;
             }
