@@ -53,7 +53,7 @@ const TERMS_PER_NS: u64 = 12;
 const ITERATIONS_TYPICAL: u64 = 12;
 /// The number of samples that an estimate assumes for large NetCDF files. A value then costs about half of what it does
 /// with the largest Gram matrix, and twice what it does with very few samples.
-const SAMPLES_TYPICAL: u64 = 1200;
+const SAMPLES_TYPICAL: u64 = 1800;
 
 /// Decodes a finished stage's results, in shard order.
 pub fn results(done: &FinishedStage<'_>) -> Vec<ShardResult> {
