@@ -17,5 +17,46 @@ static NEXT: LazyLock<AtomicU16> =
 /// there is none or `ip` is not a local address.
 pub fn free_port(ip: IpAddr) -> Option<u16> {
     let mut ports = (0..COUNT).map(|_| FIRST + NEXT.fetch_add(1, Ordering::Relaxed) % COUNT);
-    ports.find(|&port| TcpListener::bind((ip, port)).is_ok() && UdpSocket::bind((ip, port)).is_ok())
+    ports.find(|&port| claim(port) && TcpListener::bind((ip, port)).is_ok() && UdpSocket::bind((ip, port)).is_ok())
+}
+
+/// Keeps other processes from picking a port before its server has started, and returns whether none has picked it.
+///
+/// A claim is a name in the abstract namespace of Unix sockets, so it ends with its process.
+#[cfg(target_os = "linux")]
+fn claim(port: u16) -> bool {
+    use std::collections::VecDeque;
+    use std::os::linux::net::SocketAddrExt;
+    use std::os::unix::net::{SocketAddr, UnixDatagram};
+    use std::sync::{Mutex, PoisonError};
+
+    /// Only the latest claims are kept, because each takes a file descriptor.
+    const CLAIMS_MAX: usize = 64;
+    static CLAIMS: Mutex<VecDeque<UnixDatagram>> = Mutex::new(VecDeque::new());
+
+    match SocketAddr::from_abstract_name(format!("forge-port-{port}")).and_then(|name| UnixDatagram::bind_addr(&name)) {
+        Ok(socket) => {
+            let mut claims = CLAIMS.lock().unwrap_or_else(PoisonError::into_inner);
+            claims.push_front(socket);
+            claims.truncate(CLAIMS_MAX);
+            true
+        }
+        Err(error) => error.kind() != std::io::ErrorKind::AddrInUse,
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+fn claim(_port: u16) -> bool {
+    true
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn picked_port_cannot_be_claimed_again() {
+        let port = free_port([127, 0, 0, 1].into()).expect("a free port");
+        assert!(!claim(port));
+    }
 }
