@@ -88,13 +88,13 @@ pub fn headline(event: &LogEntry) -> Html {
 }
 
 /// Renders what follows an event's headline in a table. A user who may read the whole log gets a link to the event's
-/// page, and anyone else can expand the event's data.
+/// page, and anyone else can expand the event's data. That data has billing fields, so an unlimited project gets none.
 fn footnotes(session: &Session, event: &LogEntry) -> Html {
     html! {
         " "
         @if session.may(Permission::ReadLog) {
             a class="muted small" href={ "/log/" (event.index) } { "Details" }
-        } @else {
+        } @else if session.shows_credits() {
             details class="event-data" {
                 summary { "Details" }
                 pre tabindex="0" { (serde_json::to_string_pretty(&event.data).unwrap_or_default()) }
