@@ -126,6 +126,27 @@ def check_contents(site: Cluster, hub: forge_hub.Client, expected: Any) -> None:
     assert "rebuilding" not in messages
 
 
+@pytest.mark.parametrize("recording", ["0.3.0", "0.3.0-to-0.4.0"])
+def test_spending_is_refused_if_it_needs_pruned_events(site: Cluster, expected: Any) -> None:
+    with Path("n1/node.toml").open("a") as settings:
+        settings.write("\n[testing]\nsegment_events = 8\n")
+    with running_node(site, "n1") as hub:
+        names = (f"filler-{number}" for number in itertools.count())
+
+        def is_pruned() -> bool:
+            site.json(f"project create {next(names)}")
+            site.run([FORGE, "audit", "prune", "--older-than", "0s", "--export", "old", "--yes"])
+            return hub.request("GET", "/v1/log/pruning")["pruned_index"] > expected["last_index"]
+
+        wait_until(is_pruned, "pruning")
+        refused = site.run([FORGE, "ledger", "spending"])
+        assert (refused.returncode != 0, refused.stdout) == (True, "")
+        first_day = re.search(r"the spending from (\S+) onwards", refused.stderr)
+        assert first_day, refused.stderr
+        assert site.json(f"ledger spending --since {first_day[1]}")["data"] == []
+        assert site.json("ledger spending --by job")["data"]
+
+
 @pytest.mark.parametrize("recording", RECORDINGS)
 def test_data_directory_keeps_its_contents_and_its_jobs_continue(site: Cluster, expected: Any) -> None:
     with running_node(site, "n1") as hub:

@@ -16,7 +16,7 @@ use forge_api::job::Job;
 use forge_api::ledger::{Account, AccountBalance, LedgerEntry, Statement};
 use forge_api::project::Project;
 use forge_api::readable::credits;
-use forge_api::{Problem, page};
+use forge_api::{Code, Problem, page};
 use forge_event::Permission;
 use futures::{StreamExt, TryStreamExt, stream};
 use maud::{Html, html};
@@ -73,11 +73,12 @@ impl Params {
 /// Shows the selected project's balances, a chart of its spending, and one page of the chosen table.
 pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult {
     let project = session.require_project()?;
-    let recent_path = format!("/v1/ledger/spending?limit={}", charts::DAYS);
+    let from = first_day(&session.api).await?;
+    let recent_path = with_query("/v1/ledger/spending", [("from", &*from), ("limit", &charts::DAYS.to_string())]);
     let recent_days = session.api.get::<page::Page<Spending>>(recent_path).await?.data;
     let spent_by_day = recent_days.iter().map(|row| (row.label(), row.spent.as_str()));
     let rows = match params.by {
-        By::Day | By::User => totals(&session, &params).await?,
+        By::Day | By::User => totals(&session, &params, &from).await?,
         By::Job => jobs(&session, &params).await?,
         By::Entry => entries(&session, &params).await?,
     };
@@ -99,6 +100,9 @@ pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult 
         div class="with-sidebar" {
             section #spending {
                 (charts::daily_credits("Spending", &session.clock, spent_by_day))
+                @if !from.is_empty() {
+                    p class="muted" { "The totals by day and by user start on " (from) ". Earlier events have been pruned." }
+                }
                 nav class="tabs" aria-label="Tables" {
                     @for by in By::ALL.into_iter().filter(|by| *by != By::Job || session.may(Permission::ReadJobs)) {
                         a href={ "/ledger?by=" (by.name()) } aria-current=[(by == params.by).then_some("true")] { (by.tab()) }
@@ -116,18 +120,31 @@ pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult 
     };
     let command = match params.by {
         By::Entry => "forge ledger statement".into(),
-        by => format!("forge ledger spending --by {}", by.name()),
+        by if by == By::Job || from.is_empty() => format!("forge ledger spending --by {}", by.name()),
+        by => format!("forge ledger spending --by {} --since {from}", by.name()),
     };
     let is_live = params.page.is_empty();
     Ok(layout::page(&session, Page { title: "Ledger", tab: "/ledger", command: &command, is_live, main }).await)
 }
 
-/// Renders a page of the spending by day or by user.
-async fn totals(session: &Session, params: &Params) -> Result<Html, Problem> {
-    let query = [("by", params.by.name()), ("limit", PAGE_SIZE), ("page_token", &params.page)];
+/// Returns the first day with a complete total if pruning has removed earlier spending, and otherwise an empty string.
+async fn first_day(api: &Api) -> Result<String, Problem> {
+    match api.get::<page::Page<Spending>>("/v1/ledger/spending?limit=1").await {
+        Ok(_) => Ok(String::new()),
+        Err(problem) => match problem.more.get("first_day").and_then(|day| day.as_str()) {
+            Some(day) if problem.code == Code::HistoryPruned => Ok(day.into()),
+            _ => Err(problem),
+        },
+    }
+}
+
+/// Renders a page of the spending by day or by user, starting on the day `from`.
+async fn totals(session: &Session, params: &Params, from: &str) -> Result<Html, Problem> {
+    let query = [("by", params.by.name()), ("from", from), ("limit", PAGE_SIZE), ("page_token", &params.page)];
     let page: page::Page<Spending> = session.api.get(with_query("/v1/ledger/spending", query)).await?;
     if page.data.is_empty() {
-        return Ok(empty_state("Nothing spent yet", html! { p { "Jobs are charged as their results arrive." } }));
+        let heading = if from.is_empty() { "Nothing spent yet".into() } else { format!("Nothing spent since {from}") };
+        return Ok(empty_state(&heading, html! { p { "Jobs are charged as their results arrive." } }));
     }
     let first_heading = if params.by == By::Day { "Day (UTC)" } else { "User" };
     let columns = [(first_heading, ""), ("Charged", "num"), ("Refunded", "num"), ("Spent", "num")];
@@ -239,9 +256,15 @@ async fn all_accounts(session: &Session) -> Result<Html, Problem> {
 
 /// Exports all rows of the chosen table, newest first and without rounding.
 pub async fn download(session: Session, Query(Params { by, .. }): Query<Params>) -> PageResult {
+    let mut name = format!("ledger-by-{}", by.name());
     let body = match by {
         By::Day | By::User => {
-            let path = with_query("/v1/ledger/spending", [("by", by.name()), ("limit", csv::PAGE_SIZE)]);
+            let from = first_day(&session.api).await?;
+            if !from.is_empty() {
+                name = format!("{name}-from-{from}");
+            }
+            let query = [("by", by.name()), ("from", &from), ("limit", csv::PAGE_SIZE)];
+            let path = with_query("/v1/ledger/spending", query);
             let rows = |rows: Vec<Spending>| rows.iter().map(Spending::csv_row).collect();
             csv::of_list(session.api, path, Spending::csv_heading(by.name()), rows).await?
         }
@@ -252,7 +275,7 @@ pub async fn download(session: Session, Query(Params { by, .. }): Query<Params>)
         }
         By::Entry => all_entries(session.api).await?,
     };
-    Ok(files::csv(&format!("ledger-by-{}.csv", by.name()), body))
+    Ok(files::csv(&format!("{name}.csv"), body))
 }
 
 /// Streams the entries of the project's available credits as CSV. A failure on the way aborts the download.

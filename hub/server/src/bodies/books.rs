@@ -113,6 +113,6 @@ fn host(world: &World, agent: AgentId) -> Option<String> {
 }
 
 /// Formats a day, as in `2026-11-23`.
-fn date(day: Day) -> String {
+pub fn date(day: Day) -> String {
     day.start().to_string().split('T').next().unwrap_or_default().to_owned()
 }

@@ -3,14 +3,12 @@
 use crate::bodies::books;
 use crate::ingress::pagination::{Direction, PageRequest};
 use crate::ingress::request::ApiRequest;
-use crate::ingress::response::{ApiError, ApiResult, set_header};
+use crate::ingress::response::{ApiError, ApiResult};
 use axum::extract::Path;
-use axum::http::HeaderName;
-use forge_api::blob::WARNING_HEADER;
 use forge_api::books::{DailyEarnings, HeldEarnings, Spending};
 use forge_api::page::{Page, PageParams};
-use forge_api::{Problem, text};
-use forge_event::{AgentId, ProviderId, UserId};
+use forge_api::{Code, Problem, text};
+use forge_event::{AgentId, EventIndex, ProviderId, Timestamp, UserId};
 use forge_projections::World;
 use forge_projections::ledger::{Books, Day, EarningsSums, SpendingSums};
 use std::collections::BTreeMap;
@@ -97,10 +95,13 @@ pub async fn spending(request: ApiRequest) -> ApiResult {
     let before_books = view.read(|world| world.cluster.versions().before_books().cloned());
     let before_books = before_books.filter(|upgrade| period.start <= Day::of(upgrade.at));
     let early = match &before_books {
-        Some(upgrade) => request.rest.history.early_spending(upgrade.last).await?,
+        Some(upgrade) => {
+            check_early_spending_is_kept(&request, period.start, upgrade.at)?;
+            request.rest.history.early_spending(upgrade.last).await?
+        }
         None => Books::default(),
     };
-    let mut response = view.respond(|world| {
+    view.respond(|world| {
         let mut rows: BTreeMap<(Option<Day>, Option<UserId>), SpendingSums> = BTreeMap::new();
         let all = early.spending(project).chain(world.ledger.books().spending(project));
         for (day, user, sums) in all.filter(|(day, ..)| period.contains(day)) {
@@ -111,18 +112,29 @@ pub async fn spending(request: ApiRequest) -> ApiResult {
         let page = paging.in_order(rows.iter()).filter(|(row, _)| paging.includes(key(row)));
         let page = page.map(|(row, sums)| (key(row), books::spending(world, row.0, row.1, sums)));
         Ok(paging.page_of(page, world.head.events))
-    })?;
-    if let Some(upgrade) = before_books
-        && request.hub().log().pruned().0 > 0
-    {
-        let warning = format!(
-            "these totals leave out what was spent before {} in events that have been pruned; for that, list the \
-             spending by job",
-            upgrade.at
-        );
-        set_header(response.headers_mut(), HeaderName::from_static(WARNING_HEADER), &warning);
+    })
+}
+
+/// Checks that the spending from the day `from` onwards can be added up, in a cluster that has kept daily totals only
+/// since the time `upgraded_at`. Earlier totals come from the log, so they would be too low once it has been pruned.
+///
+/// # Errors
+/// 410, with the first day whose total is complete.
+fn check_early_spending_is_kept(request: &ApiRequest, from: Day, upgraded_at: Timestamp) -> Result<(), Problem> {
+    let pruned = request.hub().log().pruned();
+    let recorded = request.hub().read(|world| world.cluster.pruned());
+    // An export can start later than its cluster's log does, and the state then has no time for that start.
+    let lost_until = if recorded.last >= pruned { recorded.at.min(upgraded_at) } else { upgraded_at };
+    let first_day = Day(Day::of(lost_until).0 + 1);
+    if pruned == EventIndex(0) || from >= first_day {
+        return Ok(());
     }
-    Ok(response)
+    let first_day = books::date(first_day);
+    let detail = format!("the spending before {first_day} cannot be added up, because its events have been pruned");
+    Err(Problem::new(Code::HistoryPruned, detail)
+        .with_fix(format!("request the spending from {first_day} onwards, or list it by job"))
+        .with("pruned_index", pruned.0)
+        .with("first_day", first_day))
 }
 
 fn require_provider(world: &World, id: ProviderId) -> Result<(), Problem> {
