@@ -71,6 +71,8 @@ async fn pruned_history_is_gone_from_every_node_and_the_rest_is_intact() {
             format!("/v1/log?from={last}&limit=1"),
             format!("/v1/events?after={}", last - 1),
             format!("/v1/events?subject={}&type=job.submitted", job.id),
+            format!("/v1/jobs/{}/audit", job.id),
+            format!("/v1/jobs/{}/audit", retired.id),
             "/v1/log/export?from=1".into(),
             "/v1/jobs?at=2020-01-01".into(),
             "/v1/ledger/statements?from=2020-01-01".into(),

@@ -19,12 +19,18 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Returns a job's report without its shards and payments.
 ///
 /// # Errors
-/// 409 if the job has not finished.
+/// 409 if the job has not finished, or 410 if any of its events have been pruned.
 pub fn summary(found: FoundJob<'_>) -> Result<JobAudit, Problem> {
     let Some(facts) = bodies::receipt::job_facts(found.id, found.record, found.world) else {
         let detail = format!("job {} is {}, and has a report only once it has finished", found.id, found.record.state);
         return Err(Problem::new(Code::NotFinished, detail));
     };
+    let pruned = found.hub.log().pruned();
+    if found.id.0 <= pruned.0 {
+        let detail = format!("job {} has no report here, because its events have been pruned", found.id);
+        let fix = "ask the operator for the export that contains the job, and open it with `forge audit serve`";
+        return Err(Problem::new(Code::HistoryPruned, detail).with("pruned_index", pruned.0).with_fix(fix));
+    }
     let job = found.detailed();
     Ok(JobAudit {
         not_covered: not_covered(found, &facts, job.progress.total),
@@ -70,15 +76,7 @@ fn not_covered(FoundJob { id, record, world, hub, .. }: FoundJob<'_>, facts: &Jo
         );
     }
     gaps.extend(facts.caveats());
-    let log = hub.log();
-    if id.0 <= log.pruned().0 {
-        gaps.push(format!(
-            "the hub has pruned the events up to {}, so this report may lack agents and payments; they are in the \
-             operator's exports",
-            log.pruned()
-        ));
-    }
-    if world.has_earlier_format() || log.handovers().iter().any(|handover| id.0 <= handover.last().0) {
+    if world.has_earlier_format() || hub.log().handovers().iter().any(|handover| id.0 <= handover.last().0) {
         gaps.push(
             "decisions that an earlier release has made for the job need its program; `forge audit verify` names it"
                 .into(),
@@ -117,10 +115,9 @@ pub async fn payments(
     snapshot: &JobSnapshot,
     shows_names: bool,
 ) -> Result<Vec<ProviderPayment>, Problem> {
-    let FoundJob { id, record, world, hub, .. } = snapshot.get();
+    let FoundJob { id, record, world, .. } = snapshot.get();
     let _permit = requester.budget.admit_scan(Some(record.project()), requester.user).await;
-    let mut batches =
-        history.read(EventIndex(id.0 - 1).max(hub.log().pruned()), Search::default().and([IndexKey::Job(id)]));
+    let mut batches = history.read(EventIndex(id.0 - 1), Search::default().and([IndexKey::Job(id)]));
     let mut payments = Payments::default();
     let mut earnings: BTreeMap<ProviderId, Earnings> = BTreeMap::new();
     let count = |results: &[PaidResults]| results.iter().map(|paid| paid.shards.count()).sum::<u64>();
