@@ -117,8 +117,10 @@ fn rebuild(
         if batch.expected != machine.head() {
             return Ok(());
         }
-        let (event, head) = (batch.first(), batch.expected.after(&frame, batch.len()));
-        let (raft_index, term) = (entry.log_id.index, term_of(&entry.log_id));
+        let event = batch.first();
+        let head = batch.expected.after(&frame, batch.len());
+        let raft_index = entry.log_id.index;
+        let term = term_of(&entry.log_id);
         let batches = [Arc::new(CommittedBatch { batch, frame, spans, head, raft_index, term })];
         let folded = catch_unwind(AssertUnwindSafe(|| machine.fold(&batches)));
         let folded = folded.unwrap_or_else(|_| Err("this release's rules do not allow it".into()));

@@ -459,16 +459,21 @@ impl Jobs {
             }
             let Some(funding) = &mut job.funding else {
                 // No shard has been assigned, so the new plan can use the same numbers.
-                (job.stages, job.shard_count) = (Vec::new(), 0);
+                job.stages = Vec::new();
+                job.shard_count = 0;
                 return;
             };
             funding.amount = Credits(0);
             for stage in &mut job.stages {
-                (stage.discarded, stage.last, stage.accumulator_bytes) = (true, false, 0);
+                stage.discarded = true;
+                stage.last = false;
+                stage.accumulator_bytes = 0;
             }
             // The shards of discarded stages count as done.
-            (job.accepted_count, job.folded_count) = (job.shard_count, job.shard_count);
-            (job.started_count, job.accumulator_bytes) = (0, 0);
+            job.accepted_count = job.shard_count;
+            job.folded_count = job.shard_count;
+            job.started_count = 0;
+            job.accumulator_bytes = 0;
             if matches!(job.state, JobState::Verifying | JobState::Reducing) {
                 job.state = JobState::Running;
             }
@@ -483,7 +488,8 @@ impl Jobs {
     /// Gives an outdated job this release's version of its kind and of its spec, and schedules its planning.
     pub(crate) fn replan(&mut self, id: JobId, adapter_version: u16, spec: Vec<u8>) {
         let submitted = Arc::make_mut(&mut self.job_mut(id).submitted);
-        (submitted.adapter_version, submitted.spec) = (adapter_version, spec);
+        submitted.adapter_version = adapter_version;
+        submitted.spec = spec;
         self.outdated.remove(&id);
         self.index_first_effect(id);
     }

@@ -31,7 +31,8 @@ impl Payments {
             Event::CreditAccrued(e) => {
                 let CreditAccrued { job, provider, purpose, count, rate, prices, .. } = *e;
                 // A void names the project itself.
-                let (project, paid_by_hub) = (ProjectId::default(), !purpose.is_charged());
+                let project = ProjectId::default();
+                let paid_by_hub = !purpose.is_charged();
                 let accrual =
                     Accrual { job, project, provider, paid_by_hub, rate, prices, count, unsigned_count: count };
                 self.accruals.entry(job).or_default().insert(TransferId::from_event(index), accrual);

@@ -73,7 +73,8 @@ pub fn join(report: &mut Report, program: &Path, files: &[PathBuf], until: Optio
     }
     if let Some(TheirFault { code, index, batch, offset, last_good_index, detail }) = theirs.error {
         let code = FaultCode::ALL.into_iter().find(|known| known.name() == code).unwrap_or(FaultCode::NotApplicable);
-        let (index, last_good_index) = (EventIndex(index), EventIndex(last_good_index));
+        let index = EventIndex(index);
+        let last_good_index = EventIndex(last_good_index);
         let detail = format!("{detail} (found by {})", program.display());
         report.fault = Some(Fault { code, index, batch, offset, last_good_index, detail });
         return Ok(());

@@ -105,7 +105,8 @@ fn shallowest(mut paths: Vec<String>) -> Vec<String> {
 /// # Errors
 /// 422 if the inputs are invalid.
 pub async fn preview_plan(requester: &Requester, validated: &Validated) -> Result<Plan, Problem> {
-    let (adapter, spec) = (validated.adapter, validated.fact.spec.clone());
+    let adapter = validated.adapter;
+    let spec = validated.fact.spec.clone();
     let hints = requester.hub.read(|world| world.plan_hints(&validated.fact));
     preview(requester, validated, move |blobs| adapter.plan(&JobProgress::new(&spec), hints, blobs)).await
 }
@@ -120,7 +121,8 @@ pub async fn preview_later_stages(
     first: &Plan,
 ) -> Result<Vec<LaterStage>, Problem> {
     let Some(reducer) = validated.adapter.reducer().filter(|_| !first.last) else { return Ok(Vec::new()) };
-    let (spec, first) = (validated.fact.spec.clone(), first.body.clone());
+    let spec = validated.fact.spec.clone();
+    let first = first.body.clone();
     preview(requester, validated, move |blobs| reducer.later_stages(&spec, &first, blobs)).await
 }
 
@@ -131,7 +133,8 @@ async fn preview<T: Send + 'static>(
     work: impl Fn(&dyn Blobs) -> Result<T, Fault> + Clone + Send + Sync + 'static,
 ) -> Result<T, Problem> {
     let hub = requester.hub.clone();
-    let (adapter, project) = (validated.adapter, validated.fact.project);
+    let adapter = validated.adapter;
+    let project = validated.fact.project;
     let has_bucket = requester.blobs.bucket().is_some();
     let work = move |view: View<'_>, meter: &Meter| {
         let blobs = DraftBlobs::new(&hub, project, &view, PREVIEW_BYTES_MAX);

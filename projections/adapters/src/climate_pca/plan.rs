@@ -242,7 +242,8 @@ pub fn later_stages(spec: &Spec, first: Conversion, blobs: &dyn Blobs) -> Result
         inputs.extend(runs.into_iter().flat_map(|(_, run)| run));
     }
     let size = likely_size(spec, &inputs, blobs)?;
-    let (order, entries) = (size.order(), size.samples * size.points);
+    let order = size.order();
+    let entries = size.samples * size.points;
     let mean_shards = size.points.div_ceil(MEAN_POINTS_MIN).min(MEAN_SHARDS_MAX);
     stages.push(LaterStage { ns: entries * READ_NS, shards_max: mean_shards });
     if order <= ORDER_MAX {

@@ -194,7 +194,8 @@ pub fn later_stages(video: &Video, source: SourceSize, frame_count: Option<u64>)
         (None, Some(to)) => (scaled(width, to, height), to),
         (None, None) => video.scaled_sizes().last().unwrap_or((width, height)),
     };
-    let (input, output) = (format((width, height)), format(output));
+    let input = format((width, height));
+    let output = format(output);
     let frames = frame_count.unwrap_or(source.bytes * TYPICAL_PIXELS_PER_BYTE / input.pixels());
     let frames = frames.clamp(1, FRAMES_MAX as u64);
     let segments = frames.div_ceil(video.cell_frames.map_or(TYPICAL_SEGMENT_FRAMES, u64::from));

@@ -29,7 +29,8 @@ pub fn run(
     lists_events: bool,
     host: &mut dyn Host,
 ) -> Result<Vec<u8>, Stop> {
-    let (first, years) = (range.start, range.end - range.start);
+    let first = range.start;
+    let years = range.end - range.start;
     if event_count.checked_mul(EVENT_BYTES as u64) != Some(host.blobs().bytes(events)?) {
         return Err(unreadable("the events"));
     }

@@ -125,7 +125,8 @@ fn draw_indices(draws: &Draws, sample: u64, count: u32, mut visit: impl FnMut(&[
 
 /// Returns the two middle indices of a resample, which are the same if `count` is odd, if both lie in `range`.
 fn middle_indices(draws: &Draws, sample: u64, count: u32, range: Range<u32>) -> Option<[usize; 2]> {
-    let (start, length) = (range.start, range.end - range.start);
+    let start = range.start;
+    let length = range.end - range.start;
     let mut counts = vec![0u32; length as usize];
     let mut below = 0;
     draw_indices(draws, sample, count, |indices| {

@@ -40,7 +40,9 @@ impl ExportedLog {
     /// Fails if the export is corrupt or has no part that ends there.
     pub fn open(export: &Bytes, end: Head) -> io::Result<ExportedLog> {
         let mut rest = &export[..];
-        let (mut snapshots, mut batches, mut start) = (Vec::new(), Vec::new(), None);
+        let mut snapshots = Vec::new();
+        let mut batches = Vec::new();
+        let mut start = None;
         loop {
             // If no part ends at `end`, the input runs out, and opening the empty file ends the loop with an error.
             let (snapshot, file) = parts::split_off(&mut rest)?;

@@ -140,7 +140,8 @@ impl AttemptHistory {
             Event::ShardRequeued(e) => self.requeue(at, e),
             Event::JobReplanned(_) => {
                 for lease in self.leases.values_mut().filter(|lease| lease.ended_at.is_none()) {
-                    (lease.ended_at, lease.reason) = (Some(at), Some(RequeueReason::Cancelled));
+                    lease.ended_at = Some(at);
+                    lease.reason = Some(RequeueReason::Cancelled);
                 }
             }
             _ => {}

@@ -53,7 +53,8 @@ fn tables_give_the_jobs_own_figures_for_any_sharding() {
     assert_eq!(years[YEARS / 10], float(&document["aep"][0]["loss"]["value"]));
 
     for name in ["loss", "ground_up_loss"] {
-        let (whole, of_groups) = (by_event(&elt, name), by_event(&group_elt, name));
+        let whole = by_event(&elt, name);
+        let of_groups = by_event(&group_elt, name);
         assert!(whole.keys().eq(of_groups.keys()));
         whole.values().zip(of_groups.values()).for_each(|(whole, sum)| super::near(*sum, *whole, name));
     }
