@@ -163,10 +163,10 @@ pub fn costs(video: &Video, stage: &Stage) -> ShardCosts {
             // large as the source.
             let transfer_ns = 2 * BYTE_NS * summary.source_bytes / summary.frame_count;
             let encode_frame_ns = runs * frame_ns(&video, &summary.source, &summary.output);
-            // Each segment starts ffmpeg and ffprobe, and decodes from the previous keyframe.
+            // Each segment starts ffmpeg, and decodes from the previous keyframe.
             let decode_frame_ns = FRAME_NS + summary.source.pixels() * DECODE_PIXEL_NS;
             let preroll_ns = (summary.preroll_frames / summary.segment_count).saturating_mul(decode_frame_ns);
-            let startup_ns = preroll_ns.saturating_add(2 * PROCESS_NS + START_FRAMES * encode_frame_ns);
+            let startup_ns = preroll_ns.saturating_add(PROCESS_NS + START_FRAMES * encode_frame_ns);
             let segment_ns = |segment: &Segment| {
                 (encode_frame_ns + transfer_ns).saturating_mul(segment.frame_count.into()).saturating_add(startup_ns)
             };
@@ -201,7 +201,7 @@ pub fn later_stages(video: &Video, source: SourceSize, frame_count: Option<u64>)
     let segments = frames.div_ceil(video.cell_frames.map_or(TYPICAL_SEGMENT_FRAMES, u64::from));
     let encoding = |video: &Video, runs: u64| {
         let frames_ns = (runs * frame_ns(video, &input, &output)).saturating_mul(frames + START_FRAMES * segments);
-        let ns = frames_ns.saturating_add(2 * PROCESS_NS * segments + 2 * BYTE_NS * source.bytes);
+        let ns = frames_ns.saturating_add(PROCESS_NS * segments + 2 * BYTE_NS * source.bytes);
         LaterStage { ns, shards_max: segments }
     };
     let mut stages = Vec::new();

@@ -3,8 +3,8 @@
 //! A segment is a span of time, and ffmpeg's `trim` filter gives each decoded frame to exactly one. A seek that skips
 //! frames shows as a difference between the segment's timestamps and the index.
 
-use super::ffprobe::Written;
 use super::index::{Access, Index};
+use super::packets::Written;
 use super::rate::Rate;
 use super::timestamps::{MICROSECONDS, hash_times, rescale, seconds};
 use super::tool::{self, DECODING_ERRORS, INPUT, Meter, ToolError};
@@ -314,7 +314,7 @@ impl<'a> Encoder<'a> {
         let mut attempt = Attempt { is_damaged, seek_us, ..Attempt::default() };
         if !tool::is_logged(&["Output file is empty", "Cannot determine format of input"], scratch)? {
             ended.map_err(|error| error.into_stop(FailureCode::EncodeFailed))?;
-            attempt.written = Written::read(SEGMENT, 0, scratch, host)?;
+            attempt.written = Written::read(scratch)?;
         }
         let times = &mut attempt.written.times;
         let offset = self.output_time(frames.start);
@@ -414,13 +414,13 @@ impl<'a> Encoder<'a> {
         format!(
             "-copyts -max_error_rate 1 -itsoffset {} {seek} {decoder} {} -map 0:{stream} -map_metadata -1 -map_chapters -1 \
             -vf {},settb=1/{timescale} -fps_mode vfr -enc_time_base 1:{timescale} -output_ts_offset {} {} {options} \
-            {duration} {} {SEGMENT}",
+            {duration} {}",
             seconds(-origin_us),
             tool::input(INPUT, demuxer.as_str()),
             chain.join(","),
             seconds(-start_us),
             properties.encoder(spec, rate),
-            tool::muxer(spec.container, *timescale),
+            tool::listed_output(SEGMENT, spec.container, *timescale),
         )
     }
 }

@@ -1,6 +1,7 @@
 //! Runs `ffprobe` and parses its output.
 
-use super::timestamps::{TICKS_MAX, TimeBase, hash};
+use super::packets::Packet;
+use super::timestamps::{TICKS_MAX, TimeBase};
 use super::tool::{self, ToolError};
 use crate::attempt::AgentHost;
 use crate::runner::{STDOUT, Scratch};
@@ -10,13 +11,56 @@ use serde::Deserialize;
 use serde_json::Value;
 use std::collections::BTreeMap;
 
+/// The option with which ffprobe lists the fields of a [`Packet`].
+pub const SHOW_PACKETS: &str = "-show_entries packet=stream_index,pts,dts,duration,size,pos,flags";
+
 /// The parts of ffprobe's JSON report on a media file that the agent uses.
 #[derive(Deserialize, Default)]
 #[serde(default)]
 pub struct Media {
     pub streams: Vec<Stream>,
-    frames: Vec<Frame>,
+    packets_and_frames: Vec<Item>,
     format: Format,
+    /// Whether ffprobe reached the end of the file before its limit on the number of packets.
+    #[serde(skip)]
+    pub has_all_packets: bool,
+}
+
+/// Something that ffprobe has read or decoded.
+#[derive(Deserialize)]
+#[serde(tag = "type", rename_all = "lowercase")]
+enum Item {
+    Packet(ReportedPacket),
+    Frame(Frame),
+    #[serde(other)]
+    Other,
+}
+
+/// A [`Packet`] in the form that it has in the JSON report.
+#[derive(Deserialize, Default)]
+#[serde(default)]
+struct ReportedPacket {
+    stream_index: u16,
+    pts: Option<i64>,
+    dts: Option<i64>,
+    duration: Option<i64>,
+    size: String,
+    pos: String,
+    flags: String,
+}
+
+impl ReportedPacket {
+    fn to_packet(&self) -> Packet {
+        Packet {
+            pts: self.pts.filter(is_in_range),
+            dts: self.dts.filter(is_in_range),
+            duration: self.duration.filter(is_in_range).unwrap_or(0).max(0),
+            offset: self.pos.parse().ok(),
+            bytes: self.size.parse().unwrap_or(0),
+            is_key: self.flags.starts_with('K'),
+            is_discarded: self.flags.contains('D'),
+        }
+    }
 }
 
 #[derive(Deserialize, Default)]
@@ -124,23 +168,34 @@ impl Stream {
 }
 
 impl Media {
-    /// Runs ffprobe on a file in the scratch directory, which one of the listed `demuxers` must recognize. `shown` has
-    /// the options that select what ffprobe reports. The inner error means that ffprobe could not read the file.
+    /// Runs ffprobe on a file in the scratch directory, which one of the listed `demuxers` must recognize. ffprobe
+    /// describes the streams, and lists and decodes the first `packets_max` packets. The inner error means that it could
+    /// not read the file.
     ///
     /// # Errors
     /// See [`tool::ffmpeg`].
     pub fn probe(
         (file, demuxers): (&str, &str),
-        shown: &str,
+        packets_max: usize,
+        options: &str,
         scratch: &Scratch,
         host: &mut dyn AgentHost,
     ) -> Result<Result<Media, ToolError>, Stop> {
-        let args = format!("-v error {shown} -of json=compact=1 {}", tool::input(file, demuxers));
+        let args = format!(
+            "-v warning -show_streams -show_format -show_frames {SHOW_PACKETS} -read_intervals %+#{packets_max} \
+            {options} -of json=compact=1 {}",
+            tool::input(file, demuxers)
+        );
         if let Err(error) = tool::ffprobe(&args, scratch, host)? {
             return Ok(Err(error));
         }
-        let parsed = serde_json::from_str::<Media>(&scratch.text(STDOUT)?);
-        Ok(parsed.map(Media::numbered).map_err(|e| ToolError(format!("failed to parse ffprobe's output: {e}"))))
+        let mut media = match serde_json::from_str::<Media>(&scratch.text(STDOUT)?) {
+            Ok(media) => media.numbered(),
+            Err(error) => return Ok(Err(ToolError(format!("failed to parse ffprobe's output: {error}")))),
+        };
+        let packet_count = media.packets().count();
+        media.has_all_packets = packet_count < packets_max;
+        Ok(Ok(media))
     }
 
     /// Numbers the streams of each type from 0.
@@ -153,8 +208,11 @@ impl Media {
             // ffprobe uses ffmpeg's built-in VP8 and VP9 decoders, which ignore the alpha channel, and cannot be told
             // to use libvpx. If the stream has alpha, correct the pixel format to the one that libvpx will produce.
             if stream.alpha_decoder().is_some() {
-                for frame in &mut self.frames {
-                    if frame.stream_index == stream.index && frame.pix_fmt == "yuv420p" {
+                for item in &mut self.packets_and_frames {
+                    if let Item::Frame(frame) = item
+                        && frame.stream_index == stream.index
+                        && frame.pix_fmt == "yuv420p"
+                    {
                         frame.pix_fmt = "yuva420p".into();
                     }
                 }
@@ -176,50 +234,54 @@ impl Media {
 
     /// Returns the first video frame that ffprobe decoded from a stream.
     pub fn first_frame(&self, stream: u16) -> Option<&Frame> {
-        self.frames.iter().find(|frame| frame.media_type == "video" && frame.stream_index == stream)
+        self.packets_and_frames.iter().find_map(|item| match item {
+            Item::Frame(frame) if frame.media_type == "video" && frame.stream_index == stream => Some(frame),
+            _ => None,
+        })
+    }
+
+    /// Returns the packets that ffprobe has read in file order, each with the index of its stream.
+    pub fn packets(&self) -> impl Iterator<Item = (u16, Packet)> {
+        self.packets_and_frames.iter().filter_map(|item| match item {
+            Item::Packet(packet) => Some((packet.stream_index, packet.to_packet())),
+            _ => None,
+        })
+    }
+
+    /// Returns the packets that ffprobe has read from one stream, in file order.
+    pub fn packets_of(&self, stream: u16) -> Vec<Packet> {
+        self.packets().filter(|(index, _)| *index == stream).map(|(_, packet)| packet).collect()
     }
 }
 
-/// The video stream of a file that a shard has written.
-#[derive(Default)]
-pub struct Written {
-    /// The timestamp of each frame in ticks, ascending.
-    pub times: Vec<i64>,
-    pub headers_hash: u32,
-    /// The total size of the stream's packets.
-    pub bytes: u64,
-}
-
-impl Written {
-    /// Lists the packets of one stream without decoding them.
-    ///
-    /// # Errors
-    /// Fails with `output_mismatch` if the file cannot be read.
-    pub fn read(file: &str, stream: usize, scratch: &Scratch, host: &mut dyn AgentHost) -> Result<Written, Stop> {
-        let args = format!(
-            "-v error -select_streams {stream} -show_entries packet=pts,size,flags:stream=extradata_hash \
-            -show_data_hash murmur3 -of csv {}",
-            tool::input(file, tool::OUTPUT_DEMUXERS)
-        );
-        tool::ffprobe(&args, scratch, host)?.map_err(|error| error.into_stop(FailureCode::OutputMismatch))?;
-        let mut written = Written::default();
-        for line in tool::lines(STDOUT, scratch)? {
-            match line.split(',').collect::<Vec<_>>()[..] {
-                // An edit list hides the packets that are flagged `D`.
-                ["packet", pts, size, flags, ..] if !flags.contains('D') => {
-                    written.times.extend(timestamp(pts));
-                    written.bytes += size.parse::<u32>().map_or(0, u64::from);
-                }
-                ["stream", headers, ..] => written.headers_hash = hash(headers.as_bytes()),
-                _ => {}
-            }
+/// Returns the timestamps of the frames in one stream of a file that a shard has written, in ticks and ascending.
+///
+/// # Errors
+/// Fails with `output_mismatch` if the file cannot be read.
+pub fn frame_times(file: &str, stream: usize, scratch: &Scratch, host: &mut dyn AgentHost) -> Result<Vec<i64>, Stop> {
+    let args = format!(
+        "-v error -select_streams {stream} -show_entries packet=pts,flags -of csv {}",
+        tool::input(file, tool::OUTPUT_DEMUXERS)
+    );
+    tool::ffprobe(&args, scratch, host)?.map_err(|error| error.into_stop(FailureCode::OutputMismatch))?;
+    let mut times = Vec::new();
+    for line in tool::lines(STDOUT, scratch)? {
+        // An edit list hides the packets that are flagged `D`.
+        if let ["packet", pts, flags, ..] = line.split(',').collect::<Vec<_>>()[..]
+            && !flags.contains('D')
+        {
+            times.extend(timestamp(pts));
         }
-        written.times.sort_unstable();
-        Ok(written)
     }
+    times.sort_unstable();
+    Ok(times)
+}
+
+fn is_in_range(ticks: &i64) -> bool {
+    (-TICKS_MAX..=TICKS_MAX).contains(ticks)
 }
 
 /// Parses a timestamp in ticks. Returns `None` if `text` is not a number, or if its magnitude exceeds [`TICKS_MAX`].
 pub fn timestamp(text: &str) -> Option<i64> {
-    text.parse().ok().filter(|ticks| (-TICKS_MAX..=TICKS_MAX).contains(ticks))
+    text.parse::<i64>().ok().filter(is_in_range)
 }

@@ -7,7 +7,7 @@ use crate::runner::{self, SandboxPolicy, on_path};
 use forge_event::FailureCode;
 use forge_kernels::host::Stop;
 use std::path::Path;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 /// A build of `ffmpeg` and `ffprobe` that runs in the sandbox.
 #[derive(Debug)]
@@ -16,8 +16,8 @@ pub struct Build {
     pub version_text: String,
     /// Identifies the build and the CPU's instruction set, which together determine the output of lossy encoders.
     pub class: String,
-    /// The result of [`tool::demuxers`], once a shard has needed it.
-    pub demuxers: OnceLock<String>,
+    /// The demuxers of self-contained formats, separated by commas.
+    pub demuxers: String,
 }
 
 /// Why this machine has no usable ffmpeg.
@@ -62,14 +62,14 @@ fn try_in(folder: &Path, policy: &SandboxPolicy) -> Result<Arc<Build>, Missing> 
     }
     runner::sandbox(folder, policy)?;
     let probe = || {
-        tool::version_text("ffprobe", folder, policy)?;
-        let version_text = tool::version_text("ffmpeg", folder, policy)?;
+        let demuxers = self_contained_demuxers(&tool::query("ffprobe", "-v error -demuxers", folder, policy)?);
+        let version_text = tool::query("ffmpeg", "-version", folder, policy)?;
         let is_plain = |c: &char| c.is_ascii_alphanumeric() || "+-.:~_".contains(*c);
         let version: String =
             version_text.split_whitespace().nth(2).unwrap_or("").chars().filter(is_plain).take(64).collect();
         let hash = &blake3::hash(version_text.as_bytes()).to_hex()[..8];
         let class = format!("ffmpeg-{version}/{hash}/{}/threads-1", cpu_class());
-        Ok(Arc::new(Build { version_text, class, demuxers: OnceLock::new() }))
+        Ok(Arc::new(Build { version_text, class, demuxers }))
     };
 
     // A cached success is reused while the programs are unchanged, and a failure only for `RETRY_INTERVAL`.
@@ -96,6 +96,14 @@ pub fn examine(scratch: &Path, policy: &SandboxPolicy, software: &mut Vec<String
             "to run video jobs, install both ffmpeg and ffprobe, and grant their libraries with --sandbox-read",
         ),
     }
+}
+
+/// Extracts the self-contained demuxers from the output of `ffprobe -demuxers`, and separates them by commas.
+fn self_contained_demuxers(table: &str) -> String {
+    // After the legend, each row has flags, a name and a description.
+    let rows = table.lines().skip_while(|line| !line.trim().starts_with("--")).skip(1);
+    let names = rows.filter_map(|row| row.split_whitespace().find(|word| !["D", "DE", "d"].contains(word)));
+    Vec::from_iter(names.filter(|name| tool::is_self_contained(name))).join(",")
 }
 
 /// Extracts `5.1` from `ffmpeg version 5.1.9-0+deb12u1 Copyright …`.

@@ -36,7 +36,7 @@ pub fn run(payload: &[u8], host: &mut dyn AgentHost) -> Result<Vec<u8>, Stop> {
     let spec: Spec = serde_json::from_slice(&payload.spec).map_err(|_| Stop::BadPayload)?;
     let build = installed::build(&super::policy_of(host))?;
     match payload.operation {
-        Operation::Probe => probe::run(&spec, &build.class, host),
+        Operation::Probe => probe::run(&spec, &build, host),
         Operation::Analyse { probed, segments } => {
             encode::analyse(&spec, &outline(&probed, host)?, &probed, &segments, host)
         }

@@ -1,7 +1,7 @@
 //! The last stage of a transcode (mux): one ffmpeg run joins the encoded video segments, and adds the audio, subtitles
 //! and metadata from the source.
 
-use super::ffprobe::Written;
+use super::ffprobe::frame_times;
 use super::timestamps::{MICROSECONDS, TICKS_MAX, hash_times, rescale, seconds};
 use super::tool::{self, DECODING_ERRORS, INPUT, Meter, ToolError};
 use crate::attempt::AgentHost;
@@ -67,7 +67,7 @@ pub fn run(
     if has_decoding_errors {
         spec.tolerance().judge(Fault::new(FailureCode::AudioUnreadable, tool::summarize_log(&scratch)))?;
     }
-    let times = Written::read(OUTPUT, video_position, &scratch, host)?.times;
+    let times = frame_times(OUTPUT, video_position, &scratch, host)?;
     let (first_pts, last_pts) = check_times(&times, files, outline.timescale)?;
     host.progress(900, 1000)?;
     let output = tool::upload(OUTPUT, &scratch, host)?;
@@ -181,11 +181,11 @@ impl Muxer<'_> {
         let (input_count, streams) = self.streams();
         let args = format!(
             "-v error -copyts -max_error_rate 1 -itsoffset {} -f concat -auto_convert 0 {} {} {streams} {attach_args} \
-            -map_metadata 1 -map_chapters 1 -threads 1 -flags +bitexact -strict experimental {options} {} {OUTPUT}",
+            -map_metadata 1 -map_chapters 1 -threads 1 -flags +bitexact -strict experimental {options} {}",
             seconds(segments.first().map_or(0, |(_, start_us)| *start_us)),
             tool::input(LIST, &format!("concat,{}", tool::OUTPUT_DEMUXERS)),
             format!(" -itsoffset {} {source}", seconds(-self.origin_us)).repeat(input_count),
-            tool::muxer(self.container, self.outline.timescale),
+            tool::output(OUTPUT, self.container, self.outline.timescale),
         );
         tool::ffmpeg(&args, scratch, meter, host)
     }

@@ -1,8 +1,8 @@
-//! Lists the source's packets in one pass, without decoding them.
+//! Lists the packets of the source and of an encoded segment, without decoding them.
 
-use super::ffprobe::{Stream, timestamp};
-use super::timestamps::{MICROSECONDS, rescale};
-use super::tool::{self, INPUT};
+use super::ffprobe::{Media, SHOW_PACKETS, Stream, timestamp};
+use super::timestamps::{MICROSECONDS, hash, rescale};
+use super::tool::{self, INPUT, PACKET_LIST};
 use crate::attempt::AgentHost;
 use crate::runner::{STDOUT, Scratch};
 use forge_adapters::ffmpeg::outline::FRAMES_MAX;
@@ -103,22 +103,29 @@ pub struct Listing {
 }
 
 impl Listing {
-    /// Lists the packets of [`INPUT`].
+    /// Lists the packets of [`INPUT`]. `media` is the report of the latest run of ffprobe, which is run again unless
+    /// that report has all packets.
     ///
     /// # Errors
     /// Fails with `input_unreadable` or `too_many_frames`.
-    pub fn read(
-        streams: &[Stream],
-        demuxer: &str,
-        scratch: &Scratch,
-        host: &mut dyn AgentHost,
-    ) -> Result<Listing, Stop> {
-        let entries = "packet=stream_index,pts,dts,duration,size,pos,flags";
-        let args = format!("-v warning -show_entries {entries} -of csv=p=0 {}", tool::input(INPUT, demuxer));
+    pub fn read(media: &Media, scratch: &Scratch, host: &mut dyn AgentHost) -> Result<Listing, Stop> {
+        if media.has_all_packets {
+            return Listing::collect(&media.streams, media.packets(), scratch);
+        }
+        let args = format!("-v warning {SHOW_PACKETS} -of csv=p=0 {}", tool::input(INPUT, media.demuxer()));
         tool::ffprobe(&args, scratch, host)?.map_err(|error| error.into_stop(FailureCode::InputUnreadable))?;
+        Listing::collect(&media.streams, tool::lines(STDOUT, scratch)?.filter_map(|line| parse(&line)), scratch)
+    }
+
+    /// Sorts the packets that ffprobe has just listed by stream, and searches its log for signs of damage.
+    fn collect(
+        streams: &[Stream],
+        all_packets: impl Iterator<Item = (u16, Packet)>,
+        scratch: &Scratch,
+    ) -> Result<Listing, Stop> {
         let mut listed: BTreeMap<u16, _> = streams.iter().map(|s| (s.index, (StreamPackets::default(), s))).collect();
         let mut frames = 0;
-        for (index, packet) in tool::lines(STDOUT, scratch)?.filter_map(|line| parse(&line)) {
+        for (index, packet) in all_packets {
             let Some((packets, stream)) = listed.get_mut(&index) else { continue };
             packets.add(packet, stream);
             if stream.is_video() {
@@ -141,6 +148,41 @@ impl Listing {
     /// Returns the packets of one stream.
     pub fn of(&self, stream: &Stream) -> &StreamPackets {
         &self.streams[&stream.index]
+    }
+}
+
+/// The video stream of a segment that ffmpeg has encoded.
+#[derive(Default)]
+pub struct Written {
+    /// The timestamp of each frame in ticks, ascending.
+    pub times: Vec<i64>,
+    pub headers_hash: u32,
+    /// The total size of the stream's packets.
+    pub bytes: u64,
+}
+
+impl Written {
+    /// Reads the packets that ffmpeg has listed in [`PACKET_LIST`].
+    ///
+    /// These are the packets that the muxer was given. Whether the container has preserved them is checked once for all
+    /// segments, on the joined output.
+    ///
+    /// # Errors
+    /// Fails if the list cannot be opened.
+    pub fn read(scratch: &Scratch) -> Result<Written, Stop> {
+        let mut written = Written::default();
+        for line in tool::lines(PACKET_LIST, scratch)? {
+            match line.split(',').map(str::trim).collect::<Vec<_>>()[..] {
+                ["#extradata 0", _size, headers] => written.headers_hash = hash(headers.as_bytes()),
+                ["0", _dts, pts, _duration, size, ..] => {
+                    written.times.extend(timestamp(pts));
+                    written.bytes += size.parse::<u32>().map_or(0, u64::from);
+                }
+                _ => {}
+            }
+        }
+        written.times.sort_unstable();
+        Ok(written)
     }
 }
 

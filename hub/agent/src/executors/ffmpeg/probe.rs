@@ -5,6 +5,7 @@ use super::encode::{Encoder, SEGMENT, SourceVideo};
 use super::ffprobe::{Frame, Media, Stream, ratio};
 use super::findings::{Findings, located};
 use super::index::{Access, Index};
+use super::installed::Build;
 use super::losses;
 use super::mux::{Muxer, OUTPUT};
 use super::packets::{JUMP_US, Listing, Occurrences, Packet};
@@ -33,6 +34,14 @@ const TIMESCALE_MIN: u32 = 10_000;
 /// If decoding the start of a video yields no frame, because it is damaged, the agent tries again with this many more
 /// packets.
 const DAMAGED_START_PACKETS: usize = 600;
+/// How many packets ffprobe decodes while it describes a file. They usually include the first frame of the video.
+const START_PACKETS: usize = 8;
+/// In a source of at most `SMALL_SOURCE_BYTES`, ffprobe decodes this many packets instead. If there are no more, they
+/// need not be listed by another run.
+const SMALL_SOURCE_PACKETS: usize = 256;
+const SMALL_SOURCE_BYTES: u64 = 2 << 20;
+/// How many packets of the trial's output are inspected.
+const TRIAL_PACKETS: usize = 256;
 
 /// How ffmpeg reports a codec that its build or the container lacks.
 const UNSUPPORTED: [&str; 4] =
@@ -46,19 +55,19 @@ const LEVEL_LIMITS: [(&str, &str); 3] =
 ///
 /// # Errors
 /// Fails if ffmpeg rejects the source or the spec, or if the source has a defect that the job does not tolerate.
-pub fn run(spec: &Spec, agent_class: &str, host: &mut dyn AgentHost) -> Result<Vec<u8>, Stop> {
+pub fn run(spec: &Spec, build: &Build, host: &mut dyn AgentHost) -> Result<Vec<u8>, Stop> {
     let scratch = Scratch::for_shard(host)?;
     let mut findings = Findings::new(spec);
     scratch.add_blob(INPUT, &spec.input, host)?;
     host.progress(200, 1000)?;
-    let mut source = Source::read(&scratch, host)?;
+    let mut source = Source::read(&build.demuxers, &scratch, host)?;
     let start_us = source.media.start_us();
     let Listing { is_truncated, has_corrupt_packets, .. } = source.listing;
 
     // Fail early if the source has no video stream.
     source.video()?;
     tracks::retain_usable(&mut source.media.streams, spec, &source.listing, &mut findings)?;
-    let remuxed = source.remove_discontinuities(&mut findings, &scratch, host)?;
+    let remuxed = source.remove_discontinuities(&build.demuxers, &mut findings, &scratch, host)?;
     report_damage(is_truncated, has_corrupt_packets, &mut findings)?;
     host.progress(600, 1000)?;
 
@@ -67,7 +76,7 @@ pub fn run(spec: &Spec, agent_class: &str, host: &mut dyn AgentHost) -> Result<V
     let packets = &source.listing.of(stream).video;
     let index = Index::new(packets, stream, demuxer);
     let times = index.times();
-    let frame = first_frame(&index, stream, demuxer, &scratch, host)?;
+    let frame = first_frame(&index, stream, &source.media, &scratch, host)?;
     let (Some(&first), Some(&last), Some(frame)) = (times.first(), times.last(), frame) else {
         return Err(Stop::failed(FailureCode::NoFrames, format!("no frame of {} can be decoded", stream.label())));
     };
@@ -90,7 +99,7 @@ pub fn run(spec: &Spec, agent_class: &str, host: &mut dyn AgentHost) -> Result<V
 
     let wanted = tracks::wanted(&source.media.streams, stream, spec, &source.listing, &mut findings)?;
     let mut outline = Outline {
-        agent_class: agent_class.into(),
+        agent_class: build.class.clone(),
         demuxer: Word::or_unknown(demuxer),
         origin_us,
         timescale: timescale(spec, &index),
@@ -150,9 +159,10 @@ struct Source {
 
 impl Source {
     /// Probes the streams of the input file, and lists their packets.
-    fn read(scratch: &Scratch, host: &mut dyn AgentHost) -> Result<Source, Stop> {
-        let demuxers = tool::demuxers(scratch, host)?;
-        let media = match Media::probe((INPUT, &demuxers), "-show_streams -show_format", scratch, host)? {
+    fn read(demuxers: &str, scratch: &Scratch, host: &mut dyn AgentHost) -> Result<Source, Stop> {
+        let packets_max =
+            if scratch.bytes(INPUT)? <= SMALL_SOURCE_BYTES { SMALL_SOURCE_PACKETS } else { START_PACKETS };
+        let media = match Media::probe((INPUT, demuxers), packets_max, "", scratch, host)? {
             Ok(media) => media,
             Err(error) if error.0.contains("not on whitelist") => {
                 return Err(Stop::failed(
@@ -163,7 +173,7 @@ impl Source {
             }
             Err(error) => return Err(error.into_stop(FailureCode::InputUnreadable)),
         };
-        let listing = Listing::read(&media.streams, media.demuxer(), scratch, host)?;
+        let listing = Listing::read(&media, scratch, host)?;
         Ok(Source { media, listing })
     }
 
@@ -185,6 +195,7 @@ impl Source {
     /// shifting all later packets, which works only when it reads from the start.
     fn remove_discontinuities(
         &mut self,
+        demuxers: &str,
         findings: &mut Findings<'_>,
         scratch: &Scratch,
         host: &mut dyn AgentHost,
@@ -214,7 +225,7 @@ impl Source {
         let meter = Meter::frames(self.listing.of(self.video()?).count, 300..500);
         tool::ffmpeg(&args, scratch, meter, host)?.map_err(|error| error.into_stop(FailureCode::UnsupportedInput))?;
         scratch.rename("copy", INPUT)?;
-        let mut copy = Source::read(scratch, host)?;
+        let mut copy = Source::read(demuxers, scratch, host)?;
         for (stream, original) in copy.media.streams.iter_mut().zip(kept) {
             stream.number = original.number;
         }
@@ -291,7 +302,7 @@ fn encode_trial(
     }
     // The source has an alpha channel, which some encoders drop. The muxer needs to know whether it is still there, so
     // take the format from the encoded trial segment.
-    let encoded = Media::probe((SEGMENT, tool::OUTPUT_DEMUXERS), "-show_streams -show_frames", scratch, host)?;
+    let encoded = Media::probe((SEGMENT, tool::OUTPUT_DEMUXERS), START_PACKETS, "", scratch, host)?;
     Ok(format_of(encoded.unwrap_or_default().first_frame(0).unwrap_or(frame)))
 }
 
@@ -310,17 +321,23 @@ fn segment_durations_us(outline: &Outline, index: &Index, times: &[i64]) -> Vec<
     durations_us
 }
 
-/// Decodes a stream's first frame. If the usual number of packets yields none, it tries again with more.
+/// Returns a stream's first frame, from the `report` on the source if that reaches far enough. Otherwise it decodes the
+/// start of the stream. If the usual number of packets yields no frame, it tries again with more.
 fn first_frame(
     index: &Index,
     stream: &Stream,
-    demuxer: &str,
+    report: &Media,
     scratch: &Scratch,
     host: &mut dyn AgentHost,
 ) -> Result<Option<Frame>, Stop> {
+    let reaches_frame =
+        report.has_all_packets || report.packets_of(stream.index).len() >= index.packets_to_first_frame();
+    if reaches_frame && let Some(frame) = report.first_frame(stream.index) {
+        return Ok(Some(frame.clone()));
+    }
+    let selection = format!("-select_streams {}", stream.index);
     for packets in [0, DAMAGED_START_PACKETS].map(|more| index.packets_to_first_frame() + more) {
-        let shown = format!("-select_streams {} -read_intervals %+#{packets} -show_streams -show_frames", stream.index);
-        let media = Media::probe((INPUT, demuxer), &shown, scratch, host)?;
+        let media = Media::probe((INPUT, report.demuxer()), packets, &selection, scratch, host)?;
         if let Some(frame) = media.map_err(|error| error.into_stop(FailureCode::NoFrames))?.first_frame(stream.index) {
             return Ok(Some(frame.clone()));
         }
@@ -383,8 +400,7 @@ fn mux_trial(
         muxer.write(&[(SEGMENT.into(), 0)], "-t 1", Meter::NONE, scratch, host)
     };
     let tracks = tracks::negotiate(wanted, spec, &mut try_mux, findings)?;
-    let shown = "-show_streams -show_frames -read_intervals %+#256";
-    let output = Media::probe((OUTPUT, tool::OUTPUT_DEMUXERS), shown, scratch, host)?;
+    let output = Media::probe((OUTPUT, tool::OUTPUT_DEMUXERS), TRIAL_PACKETS, "", scratch, host)?;
     Ok((tracks, output.map_err(|error| error.into_stop(FailureCode::MuxFailed))?, video_position))
 }
 

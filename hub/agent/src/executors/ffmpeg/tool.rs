@@ -16,7 +16,7 @@ use std::time::Duration;
 
 /// Timeout for ffmpeg, as a last resort. The hub normally ends an attempt much earlier, based on its estimate.
 const TIME_MAX: Duration = Duration::from_secs(24 * 3600);
-const VERSION_TIME_MAX: Duration = Duration::from_secs(60);
+const QUERY_TIME_MAX: Duration = Duration::from_secs(60);
 const ENVIRONMENT: [(&str, &str); 4] =
     [("AV_LOG_FORCE_NOCOLOR", "1"), ("LC_ALL", "C"), ("SVT_LOG", "1"), ("TMPDIR", ".")];
 /// How many bytes are read from the end of ffmpeg's progress output, which is enough to contain its latest report.
@@ -64,6 +64,8 @@ pub const OUTPUT_DEMUXERS: &str = "mov,matroska";
 
 /// File name of the source in the scratch directory.
 pub const INPUT: &str = "in";
+/// The scratch file in which [`listed_output`] lists packets, in ffmpeg's `framehash` format.
+pub const PACKET_LIST: &str = "packets";
 
 /// Returns whether files in this demuxer's format are self-contained. It is `false` for formats that can refer to other
 /// files or URLs, such as playlists.
@@ -71,39 +73,40 @@ pub fn is_self_contained(demuxer: &str) -> bool {
     !REFERENCING_DEMUXERS.contains(&demuxer)
 }
 
-/// Returns the self-contained demuxers of the installed ffmpeg, separated by commas.
-///
-/// # Errors
-/// Fails with `ffmpeg_missing`, or see [`ffmpeg`].
-pub fn demuxers(scratch: &Scratch, host: &mut dyn AgentHost) -> Result<String, Stop> {
-    let build = super::installed::build(&policy_of(host))?;
-    if let Some(names) = build.demuxers.get() {
-        return Ok(names.clone());
-    }
-    ffprobe("-v error -demuxers", scratch, host)?.map_err(|error| error.into_stop(FailureCode::FfmpegMissing))?;
-    let table = scratch.text(STDOUT)?;
-    // After the legend, each row has flags, a name and a description.
-    let rows = table.lines().skip_while(|line| !line.trim().starts_with("--")).skip(1);
-    let names = rows.filter_map(|row| row.split_whitespace().find(|word| !["D", "DE", "d"].contains(word)));
-    let list = Vec::from_iter(names.filter(|name| is_self_contained(name))).join(",");
-    Ok(build.demuxers.get_or_init(|| list).clone())
-}
-
 /// Returns the arguments that open a scratch file with one of `demuxers`, and decode it on one thread.
 pub fn input(file: &str, demuxers: &str) -> String {
     format!("-protocol_whitelist file -format_whitelist {demuxers} -threads 1 -i file:{file}")
 }
 
-/// Returns the arguments that select a muxer, with reproducible output and `timescale` ticks per second for video.
-pub fn muxer(container: Container, timescale: u32) -> String {
-    // MP4 and MOV store the first frame's start time in an edit list, in the movie's timescale. Set that to the video
-    // track's timescale, so that the start time is not rounded.
-    let timescales = format!("-video_track_timescale {timescale} -movie_timescale {timescale}");
-    match container {
-        Container::Mp4 | Container::Mov => format!("-fflags +bitexact {timescales} -f {}", container.name()),
-        Container::Mkv => "-fflags +bitexact -f matroska".into(),
-        Container::Webm => "-fflags +bitexact -f webm".into(),
+/// Returns the names and values of the options that select a muxer, with reproducible output and `timescale` ticks per
+/// second for video.
+fn muxer_options(container: Container, timescale: u32) -> Vec<(&'static str, String)> {
+    let format = if container == Container::Mkv { "matroska" } else { container.name() };
+    let mut options = vec![("fflags", "+bitexact".to_string()), ("f", format.to_string())];
+    if !container.is_matroska() {
+        // MP4 and MOV store the first frame's start time in an edit list, in the movie's timescale. Set that to the
+        // video track's timescale, so that the start time is not rounded.
+        options.push(("video_track_timescale", timescale.to_string()));
+        options.push(("movie_timescale", timescale.to_string()));
     }
+    options
+}
+
+/// Returns the arguments that write a scratch file in `container`, with `timescale` ticks per second for video.
+pub fn output(file: &str, container: Container, timescale: u32) -> String {
+    let options = muxer_options(container, timescale).into_iter().map(|(name, value)| format!("-{name} {value}"));
+    format!("{} {file}", Vec::from_iter(options).join(" "))
+}
+
+/// Like [`output`], but ffmpeg also lists the packets that it writes in [`PACKET_LIST`]. The encoder must be told to
+/// write global headers, because ffmpeg cannot see through its `tee` muxer that the container needs them.
+pub fn listed_output(file: &str, container: Container, timescale: u32) -> String {
+    let options = muxer_options(container, timescale).into_iter().map(|(name, value)| format!("{name}={value}"));
+    let options = Vec::from_iter(options).join(":");
+    // Without `onfail=abort`, ffmpeg succeeds if it can write one of the two files.
+    format!(
+        "-fflags +bitexact -f tee [onfail=abort:{options}]{file}|[onfail=abort:f=framehash:hash=murmur3]{PACKET_LIST}"
+    )
 }
 
 /// Uploads a scratch file.
@@ -229,14 +232,14 @@ pub fn ffprobe(args: &str, scratch: &Scratch, host: &mut dyn AgentHost) -> Resul
     run("ffprobe", args, scratch, &policy_of(host), limits, &mut || host.progress(0, 1))
 }
 
-/// Runs `ffmpeg` or `ffprobe` with `-version` in a scratch directory in `folder`, and returns its output.
+/// Asks `ffmpeg` or `ffprobe` about itself, as with `-version`, in a scratch directory in `folder`. Returns its output.
 ///
 /// # Errors
 /// Fails if the tool does not run in the sandbox.
-pub fn version_text(tool: &str, folder: &Path, policy: &SandboxPolicy) -> Result<String, Stop> {
+pub fn query(tool: &str, args: &str, folder: &Path, policy: &SandboxPolicy) -> Result<String, Stop> {
     let scratch = Scratch::new(folder)?;
-    let limits = Limits::new(Resources::NONE, VERSION_TIME_MAX);
-    run(tool, "-version", &scratch, policy, limits, &mut || Ok(()))?
+    let limits = Limits::new(Resources::NONE, QUERY_TIME_MAX);
+    run(tool, args, &scratch, policy, limits, &mut || Ok(()))?
         .map_err(|error| error.into_stop(FailureCode::FfmpegMissing))?;
     Ok(scratch.text(STDOUT)?)
 }

@@ -130,7 +130,7 @@ impl Properties {
         let args = &spec.video.args;
         let preset = rate.preset;
         let if_lossless = |option| if args.lossless { option } else { "" };
-        let mut options = vec![format!("-c:v {} -threads 1 -flags +bitexact", codec.name())];
+        let mut options = vec![format!("-c:v {} -threads 1 -flags +bitexact+global_header", codec.name())];
         if let Some(format) = &args.pix_fmt {
             options.push(format!("-pix_fmt {format}"));
         }
