@@ -104,11 +104,13 @@ def flat(frame: Any) -> Any:
 
 def csv(frame: Any) -> list[Buffer]:
     """Return a DataFrame as a CSV file, with the levels of its index that have a name, and with times in UTC."""
+    from . import _csv
+
     frame = flat(frame).copy(deep=False)
     for at, dtype in enumerate(frame.dtypes):
         if getattr(dtype, "tz", None):
             frame.isetitem(at, frame.iloc[:, at].dt.tz_convert(None))
-    return [frame.to_csv(index=False).encode()]
+    return [_csv.write(frame)]
 
 
 def level_coordinates(index: Any, dim: Hashable) -> dict[Hashable, Any]:
