@@ -45,7 +45,7 @@ def video(container):
     def make(hub):
         if not shutil.which("ffmpeg"):
             pytest.skip("ffmpeg is not installed")
-        hub.sh(f"ffmpeg -v error -f lavfi -i testsrc2=s=320x180:r=30:d=12 -preset ultrafast in.{container}")
+        hub.sh(f"ffmpeg -v error -f lavfi -i testsrc2=s=320x180:r=30:d=24 -preset ultrafast in.{container}")
         return f"ffmpeg input=@in.{container}"
 
     return pytest.param(make, id=container)

@@ -9,7 +9,7 @@ use super::outline::{AudioEncoding, FRAMES_MAX, FrameFormat, OUTLINE_BYTES_MAX, 
 use super::rate_control::TRIAL_CRF_PERCENTS;
 use super::source_size::SourceSize;
 use super::spec::{Deinterlace, Video};
-use super::stages::{INDEX_BYTES_MAX, OUTPUT_BYTES_MAX, Segment, SegmentFile, Stage, Summary, group};
+use super::stages::{CLIP_BYTES_MAX, INDEX_BYTES_MAX, OUTPUT_BYTES_MAX, Segment, SegmentFile, Stage, Summary, group};
 use alloc::vec::Vec;
 use forge_contract::adapter::{LaterStage, ShardCosts, UploadLimit};
 use forge_event::{Resources, ShardIndex};
@@ -45,8 +45,10 @@ const ASSUMED_FORMAT: &str = "yuv420p10le";
 /// Time to start ffmpeg or ffprobe.
 const PROCESS_NS: u64 = 200_000_000;
 /// Time for the first stage, in which an agent inspects the source and encodes a few frames as a trial, apart from the
-/// time per byte of the source.
+/// time per byte of the source. It is also the most that encoding a [clip](super::stages::Clip) may take.
 const PROBE_NS: u64 = 2_000_000_000;
+/// Time for a shard that does nothing.
+const FINISH_NS: u64 = 10_000_000;
 /// Time to transfer a byte, and to demux or mux it.
 const BYTE_NS: u64 = 8;
 /// Fixed time to demux, mux or list a packet, however small.
@@ -93,6 +95,31 @@ pub fn frame_ns(video: &Video, source: &FrameFormat, output: &FrameFormat) -> u6
     let deinterlacing = if video.deinterlace == Deinterlace::Off { 0 } else { DEINTERLACE_PIXEL_NS };
     let encoding = FRAME_NS + source.pixels() * deinterlacing + output.pixels() * pixel_ns(video);
     source.pixels() * DECODE_PIXEL_NS + u64::from(video.frames_per_frame()) * encoding
+}
+
+/// Returns the format that the output's frames will roughly have. Cropping, rotation and a change of the pixel format
+/// are ignored.
+fn expected_output(video: &Video, source: &FrameFormat) -> FrameFormat {
+    let scaled = |side: u32, to: u32, from: u32| (u64::from(side) * u64::from(to) / u64::from(from.max(1))) as u32;
+    let (width, height) = match (video.width, video.height) {
+        (Some(width), Some(height)) => (width, height),
+        (Some(to), None) => (to, scaled(source.height, to, source.width)),
+        (None, Some(to)) => (scaled(source.width, to, source.height), to),
+        (None, None) => video.scaled_sizes().last().unwrap_or((source.width, source.height)),
+    };
+    FrameFormat { width, height, pix_fmt: source.pix_fmt.clone() }
+}
+
+/// Returns whether a source with this many frames counts as a [clip](super::stages::Clip) under these settings.
+/// `audio_ns` is the time to encode its audio.
+pub fn is_clip(video: &Video, source: &FrameFormat, frames: u64, audio_ns: u64) -> bool {
+    let video_ns = frame_ns(video, source, &expected_output(video, source)).saturating_mul(frames);
+    let is_one_run = !video.args.two_pass && video.cell_frames.is_none_or(|length| u64::from(length) >= frames);
+    // SVT-AV1 hangs if the muxer fails, so its tracks have to be tried first.
+    let needs_trial = video.codec == VideoCodec::SvtAv1;
+    // If each field becomes a frame, the output's frames cannot be matched one to one with the source's.
+    let keeps_frames = video.frames_per_frame() == 1;
+    is_one_run && !needs_trial && keeps_frames && video_ns.saturating_add(audio_ns) <= PROBE_NS
 }
 
 fn samples(audio: &AudioEncoding) -> u64 {
@@ -179,25 +206,21 @@ pub fn costs(video: &Video, stage: &Stage) -> ShardCosts {
             let copying = bytes * BYTE_NS + 2 * summary.packet_count * PACKET_NS + summary.segment_count * OPEN_NS;
             summary.audio_ns.saturating_add(copying + 2 * PROCESS_NS)
         }
+        Stage::Finish { .. } => FINISH_NS,
     };
     ShardCosts::even(1, 1, single_shard_ns)
 }
 
 /// Estimates the stages after the first from what the source's header declares, and from typical values for the rest.
 pub fn later_stages(video: &Video, source: SourceSize, frame_count: Option<u64>) -> Vec<LaterStage> {
-    let format = |(width, height)| FrameFormat { width, height, pix_fmt: Word::new("yuv420p").expect("a word") };
     let (width, height) = source.frame.unwrap_or((1920, 1080));
-    let scaled = |side: u32, to: u32, from: u32| (u64::from(side) * u64::from(to) / u64::from(from)) as u32;
-    let output = match (video.width, video.height) {
-        (Some(width), Some(height)) => (width, height),
-        (Some(to), None) => (to, scaled(height, to, width)),
-        (None, Some(to)) => (scaled(width, to, height), to),
-        (None, None) => video.scaled_sizes().last().unwrap_or((width, height)),
-    };
-    let input = format((width, height));
-    let output = format(output);
+    let input = FrameFormat { width, height, pix_fmt: Word::new("yuv420p").expect("a word") };
+    let output = expected_output(video, &input);
     let frames = frame_count.unwrap_or(source.bytes * TYPICAL_PIXELS_PER_BYTE / input.pixels());
     let frames = frames.clamp(1, FRAMES_MAX as u64);
+    if is_clip(video, &input, frames, frames * TYPICAL_SAMPLES_PER_FRAME * LOSSY_SAMPLE_NS) {
+        return Vec::from([LaterStage::single(FINISH_NS)]);
+    }
     let segments = frames.div_ceil(video.cell_frames.map_or(TYPICAL_SEGMENT_FRAMES, u64::from));
     let encoding = |video: &Video, runs: u64| {
         let frames_ns = (runs * frame_ns(video, &input, &output)).saturating_mul(frames + START_FRAMES * segments);
@@ -336,6 +359,7 @@ pub fn resources(video: &Video, stage: &Stage) -> Resources {
             let queued = output.min(output / (summary.duration_us / 20_000_000).max(1) + 256 * MIB).min(2048 * MIB);
             (inputs + frame_memory + queued, 2 * output + FRAME_ENTRY_BYTES * summary.frame_count)
         }
+        Stage::Finish { .. } => (0, 0),
     };
     Resources { disk_bytes: BASE_FILE_BYTES + scratch, ..Resources::one_cpu(BASE_MEMORY_BYTES + memory) }
 }
@@ -343,15 +367,16 @@ pub fn resources(video: &Video, stage: &Stage) -> Resources {
 /// Returns an upper bound on what a shard uploads.
 pub fn uploads(video: &Video, stage: &Stage, shard: ShardIndex) -> UploadLimit {
     match stage {
-        Stage::Probe(source) => {
-            UploadLimit { bytes: OUTLINE_BYTES_MAX + INDEX_BYTES_MAX + remuxed_bytes(source), blobs: 3 }
-        }
+        Stage::Probe(source) => UploadLimit {
+            bytes: OUTLINE_BYTES_MAX + INDEX_BYTES_MAX + CLIP_BYTES_MAX + remuxed_bytes(source),
+            blobs: 4,
+        },
         Stage::Encode { summary, segments, group_len } => {
             let shard_segments = group(segments, *group_len, shard);
             let bytes = total(shard_segments.iter().map(|segment| segment_bytes(video, summary, segment.frame_count)));
             UploadLimit { bytes, blobs: shard_segments.len() as u64 }
         }
-        Stage::Analyse { .. } => UploadLimit::default(),
+        Stage::Analyse { .. } | Stage::Finish { .. } => UploadLimit::default(),
         Stage::Mux { summary, files } => UploadLimit::one_blob(output_bytes(summary, files)),
     }
 }

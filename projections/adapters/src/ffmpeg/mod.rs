@@ -10,6 +10,9 @@
 //! 3. **Mux.** One agent joins the segments, encodes the audio, copies everything else from the source, and checks the
 //!    timestamps of the output.
 //!
+//! A *clip* is a video that is so quick to encode that these stages would mostly start programs. The probe transcodes
+//! all of a clip instead of running the trial, and an empty stage ends the job.
+//!
 //! The hub runs no codec, and reads only containers' headers. Agents call their locally installed `ffmpeg`.
 
 pub mod codec;
@@ -152,9 +155,14 @@ impl Adapter for Ffmpeg {
         let mut metadata =
             json::object([("codec", spec.video.codec.name().into()), ("container", spec.container.name().into())]);
         // The source is first described in the second plan, which follows the probe.
-        if let Some(Stage::Encode { summary, group_len, .. } | Stage::Analyse { summary, group_len, .. }) =
-            plans.get(1).map(|plan| Stage::of(plan))
-        {
+        let described = match plans.get(1).map(|plan| Stage::of(plan)) {
+            Some(Stage::Encode { summary, group_len, .. } | Stage::Analyse { summary, group_len, .. }) => {
+                Some((summary, group_len))
+            }
+            Some(Stage::Finish { summary }) => Some((summary, 1)),
+            _ => None,
+        };
+        if let Some((summary, group_len)) = described {
             let seconds = summary.duration_us as f64 / 1e6;
             let names = |codecs: &[Word]| codecs.iter().map(Word::as_str).collect::<Value>();
             metadata.extend(json::object([

@@ -9,8 +9,8 @@ use super::result::{AudioSummary, FfmpegResult, SubtitleSummary};
 use super::source_size::SourceSize;
 use super::spec::{Spec, Subtitle};
 use super::stages::{
-    EncodedSegment, FORMAT, MuxResult, OUTPUT_BYTES_MAX, Operation, Payload, ProbeResult, Segment, SegmentFile, Stage,
-    Summary, group,
+    EncodedSegment, FORMAT, MuxResult, OUTPUT_BYTES_MAX, Operation, Payload, ProbeReport, ProbeResult, Segment,
+    SegmentFile, Stage, Summary, group,
 };
 use crate::shard_results::ShardResults;
 use alloc::collections::BTreeMap;
@@ -47,9 +47,12 @@ pub fn plan(past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Resu
             body: Stage::Probe(SourceSize::read(&spec.input, blobs)?).encode(),
         });
     };
-    let (probed, outline) = outline(probe, blobs)?;
+    let (report, outline) = outline(probe, blobs)?;
+    let summary = summarize(report.probed, &outline, blobs.bytes(&spec.input)?);
+    if report.clip.is_some() {
+        return Ok(Plan { shard_count: 1, last: true, body: Stage::Finish { summary }.encode() });
+    }
     let encoded = encoded_segments(past.stages);
-    let summary = summarize(probed, &outline, blobs.bytes(&spec.input)?);
     check_size(&spec, &outline, &encoded)?;
     let all_segments = outline.segments.iter().enumerate().map(|(position, &frame_count)| Segment {
         position,
@@ -118,11 +121,11 @@ fn results<T: serde::Serialize + serde::de::DeserializeOwned>(stage: &FinishedSt
     finished.parts().map(|part| encoding::decode(part).expect("stored results passed their checks")).collect()
 }
 
-fn outline(probe: &FinishedStage<'_>, blobs: &dyn Blobs) -> Result<(ProbeResult, Outline), Fault> {
-    let probed: ProbeResult = results(probe).remove(0);
-    let outline = Outline::read(&probed.outline, blobs)?;
+fn outline(probe: &FinishedStage<'_>, blobs: &dyn Blobs) -> Result<(ProbeReport, Outline), Fault> {
+    let report: ProbeReport = results(probe).remove(0);
+    let outline = Outline::read(&report.probed.outline, blobs)?;
     Ok((
-        probed,
+        report,
         outline.ok_or_else(|| {
             Fault::new(FailureCode::BlobUnreadable, "the stored description of the source video is invalid")
         })?,
@@ -223,11 +226,11 @@ fn damage(segments: &[EncodedSegment]) -> Vec<String> {
 }
 
 /// Returns a warning if the video's bitrate is far from its target, or far above its cap.
-fn missed_bitrate(spec: &Spec, outline: &Outline, files: &[SegmentFile]) -> Option<String> {
+fn missed_bitrate(spec: &Spec, outline: &Outline, segment_bytes: &[u64]) -> Option<String> {
     let args = &spec.video.args;
     let target = u128::from(args.bitrate.or(args.maxrate)?);
     let name = if args.bitrate.is_some() { "target" } else { "cap" };
-    let bytes: u128 = files.iter().map(|file| u128::from(file.blob.bytes)).sum();
+    let bytes: u128 = segment_bytes.iter().copied().map(u128::from).sum();
     let actual = bytes * 8_000_000 / u128::from(outline.duration_us);
     let miss = if args.bitrate.is_some() { actual.abs_diff(target) } else { actual.saturating_sub(target) };
     if miss * 100 <= target * BITRATE_TOLERANCE_PERCENT {
@@ -239,7 +242,7 @@ fn missed_bitrate(spec: &Spec, outline: &Outline, files: &[SegmentFile]) -> Opti
 
 /// Returns a warning if a segment's bitrate exceeds the limit of the H.264 `level` in the spec. Only x264 needs this
 /// check, because x265 enforces the limit itself.
-fn exceeded_level(spec: &Spec, outline: &Outline, segments: &[EncodedSegment]) -> Option<String> {
+fn exceeded_level(spec: &Spec, outline: &Outline, segment_bytes: &[u64]) -> Option<String> {
     if spec.video.codec != VideoCodec::X264 {
         return None;
     }
@@ -254,10 +257,10 @@ fn exceeded_level(spec: &Spec, outline: &Outline, segments: &[EncodedSegment]) -
     };
     let bitrate_max = main_kbit_max * factor;
     // The decoder's buffer absorbs a short peak. At no level does it hold more than three seconds of video.
-    let (bytes, duration_us) = segments
+    let (bytes, duration_us) = segment_bytes
         .iter()
-        .zip(&outline.segment_us)
-        .filter_map(|(segment, us)| Some((segment.file?.blob.bytes, *us)))
+        .copied()
+        .zip(outline.segment_us.iter().copied())
         .find(|(bytes, us)| *bytes > bytes_at(bitrate_max as u32, us + 3_000_000))?;
     let actual = grouped(u64::from(bitrate_of(bytes, duration_us)) / 1000);
     let limit = bitrate_max / 1000;
@@ -292,6 +295,7 @@ pub fn payload(spec: &[u8], stage: Stage, shard: ShardIndex) -> Payload {
             bitrate_max: segments.iter().filter_map(|segment| segment.bitrate).max(),
         },
         Stage::Mux { summary, files } => Operation::Mux { probed: summary.probed, files },
+        Stage::Finish { .. } => Operation::Finish,
     };
     Payload { format: FORMAT, spec: spec.into(), operation }
 }
@@ -308,6 +312,7 @@ pub fn shard_blobs(spec: &Spec, stage: &Stage) -> Vec<Digest> {
         Stage::Mux { summary, files } => {
             source_and_outline(summary).chain(files.iter().map(|file| file.blob.digest)).collect()
         }
+        Stage::Finish { .. } => Vec::new(),
     };
     blobs.sort_unstable();
     blobs.dedup();
@@ -320,14 +325,21 @@ pub fn shard_blobs(spec: &Spec, stage: &Stage) -> Vec<Digest> {
 /// If a blob cannot be read, or the output cannot be kept.
 pub fn document(past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fault> {
     let spec = parse_checked::<Spec>(past.spec);
-    let [probe, encode @ .., mux] = past.stages else { panic!("a job has at least three stages") };
-    let (_, outline) = outline(probe, blobs)?;
+    let [probe, encode @ .., last] = past.stages else { panic!("a job has at least two stages") };
+    let (report, outline) = outline(probe, blobs)?;
     let segments: Vec<EncodedSegment> = encoded_segments(encode).into_values().collect();
     let files: Vec<SegmentFile> = segments.iter().filter_map(|segment| segment.file).collect();
-    let muxed: MuxResult = results(mux).remove(0);
+    let (muxed, frames, segment_bytes) = match report.clip {
+        Some(clip) => (clip.muxed, outline.frame_count() as u32, Vec::from([clip.video_bytes])),
+        None => {
+            let frames = files.iter().map(|file| file.frame_count).fold(0, u32::saturating_add);
+            let sizes = segments.iter().map(|segment| segment.file.map_or(0, |file| file.blob.bytes));
+            (results::<MuxResult>(last).remove(0), frames, Vec::from_iter(sizes))
+        }
+    };
     let mut warnings = [outline.warnings.clone(), damage(&segments)].concat();
-    warnings.extend(missed_bitrate(&spec, &outline, &files));
-    warnings.extend(exceeded_level(&spec, &outline, &segments));
+    warnings.extend(missed_bitrate(&spec, &outline, &segment_bytes));
+    warnings.extend(exceeded_level(&spec, &outline, &segment_bytes));
     warnings.extend(broken_keyframe_interval(&spec, &files));
     if muxed.has_decoding_errors {
         warnings.push("skipped audio or subtitle packets that could not be decoded".into());
@@ -345,7 +357,7 @@ pub fn document(past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fa
     let result = FfmpegResult {
         output: (muxed.output.digest, muxed.output.bytes).into(),
         container: spec.container.name().into(),
-        frames: files.iter().map(|file| file.frame_count).fold(0, u32::saturating_add),
+        frames,
         resolution: (outline.output.width, outline.output.height),
         pix_fmt: outline.output.pix_fmt.as_str().into(),
         time_base: (1, outline.timescale),

@@ -16,6 +16,11 @@ pub const OUTPUT_BYTES_MAX: u64 = 64 << 30;
 /// Maximum size of the blob in which the first stage lists the source video's packets.
 pub const INDEX_BYTES_MAX: u64 = 40 * FRAMES_MAX as u64;
 
+/// Maximum size of an output that the first stage writes itself; see [`Clip`].
+pub const CLIP_BYTES_MAX: u64 = 16 << 20;
+/// The result of [`Operation::Finish`].
+pub const FINISHED: [u8; 1] = [FORMAT];
+
 /// Digest and length of a blob.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct BlobRef {
@@ -27,7 +32,7 @@ pub struct BlobRef {
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum Stage {
     /// One shard lists the source's packets, and encodes the first few frames as a trial to see whether ffmpeg accepts
-    /// the settings.
+    /// the settings. It transcodes a [`Clip`] completely instead.
     Probe(SourceSize),
     /// Each shard encodes `group_len` of the listed `segments`. The list has either all segments of the video, or a
     /// sample of them for estimating the output's size, or those that remain after the sample.
@@ -36,6 +41,9 @@ pub enum Stage {
     Analyse { summary: Summary, segments: Vec<Segment>, group_len: u32 },
     /// One shard joins the segments and adds all other tracks.
     Mux { summary: Summary, files: Vec<SegmentFile> },
+    /// One shard that does nothing, and ends a job whose first stage has transcoded a [`Clip`]. A stage has to be marked
+    /// as the last before it runs, and the hub does not know by then whether the source is a clip.
+    Finish { summary: Summary },
 }
 
 impl Stage {
@@ -121,7 +129,7 @@ impl Payload {
 /// The work of one shard.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum Operation {
-    /// Inspects the source and encodes a few frames as a trial. The result is a [`ProbeResult`].
+    /// Inspects the source and encodes a few frames as a trial. The result is a [`ProbeReport`].
     Probe,
     /// Encodes some segments of the video. The result is a list of [`EncodedSegment`]. `bitrate_max` is the highest
     /// [`Segment::bitrate`] of the whole video.
@@ -131,6 +139,25 @@ pub enum Operation {
     /// Measures how well some segments compress, as the first pass of a two-pass encode. The result is a list of
     /// [`TrialSizes`](super::rate_control::TrialSizes).
     Analyse { probed: ProbeResult, segments: Vec<Segment> },
+    /// Does nothing. The result is [`FINISHED`].
+    Finish,
+}
+
+/// The result of the first stage.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ProbeReport {
+    pub probed: ProbeResult,
+    /// The job's output, if the first stage has already written it.
+    pub clip: Option<Clip>,
+}
+
+/// The output for a *clip*: a video that is so quick to encode that the first stage transcodes all of it, instead of
+/// running a trial. The output has every frame of the source.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Clip {
+    pub muxed: MuxResult,
+    /// The total size of the video's packets.
+    pub video_bytes: u64,
 }
 
 /// The blobs that the first stage produces by inspecting (probing) the source video.

@@ -3,11 +3,12 @@
 
 use super::codec::Container;
 use super::container::holds_video;
-use super::outline::{FRAMES_MAX, Outline};
+use super::outline::{FRAMES_MAX, FrameFormat, Outline};
 use super::rate_control::TrialSizes;
 use super::source_size::{BOXES_MAX, boxes};
 use super::stages::{
-    BlobRef, EncodedSegment, INDEX_BYTES_MAX, MuxResult, OUTPUT_BYTES_MAX, ProbeResult, Segment, Stage, group,
+    BlobRef, Clip, EncodedSegment, FINISHED, INDEX_BYTES_MAX, MuxResult, OUTPUT_BYTES_MAX, ProbeReport, Segment, Stage,
+    group,
 };
 use alloc::vec::Vec;
 use forge_contract::adapter::{Blobs, Fault, SpecFault};
@@ -78,7 +79,13 @@ fn bit_if(broken: bool, bit: u32) -> u32 {
 /// Runs the checks that need no blobs, and returns a bit mask of those that failed.
 pub fn check_result(stage: &Stage, shard: ShardIndex, result: &[u8]) -> u32 {
     match stage {
-        Stage::Probe(_) => bit_if(decode::<ProbeResult>(result).is_none(), CHECK_FORM),
+        Stage::Probe(_) => {
+            let Some(report) = decode::<ProbeReport>(result) else { return CHECK_FORM };
+            let Some(Clip { muxed, video_bytes }) = report.clip else { return 0 };
+            bit_if(muxed.first_pts > muxed.last_pts, CHECK_FRAMES)
+                | bit_if(muxed.output.bytes <= video_bytes, CHECK_SIZE)
+        }
+        Stage::Finish { .. } => bit_if(result != FINISHED.as_slice(), CHECK_FORM),
         Stage::Encode { segments, group_len, .. } => {
             let Some(encoded) = decode::<Vec<EncodedSegment>>(result) else { return CHECK_FORM };
             let planned = group(segments, *group_len, shard);
@@ -109,10 +116,10 @@ pub fn check_result(stage: &Stage, shard: ShardIndex, result: &[u8]) -> u32 {
     }
 }
 
-/// Returns the media files that a result refers to, each with its number of frames.
+/// Returns the media files that a result of a stage after the first refers to, each with its number of frames.
 fn files(stage: &Stage, result: &[u8]) -> Vec<(BlobRef, u64)> {
     match stage {
-        Stage::Probe(_) | Stage::Analyse { .. } => Vec::new(),
+        Stage::Probe(_) | Stage::Analyse { .. } | Stage::Finish { .. } => Vec::new(),
         Stage::Encode { .. } => {
             let encoded = decode::<Vec<EncodedSegment>>(result).unwrap_or_default();
             encoded.iter().filter_map(|segment| Some((segment.file?.blob, segment.file?.frame_count.into()))).collect()
@@ -124,15 +131,16 @@ fn files(stage: &Stage, result: &[u8]) -> Vec<(BlobRef, u64)> {
     }
 }
 
-fn probe_result(stage: &Stage, result: &[u8]) -> Option<ProbeResult> {
+fn probe_report(stage: &Stage, result: &[u8]) -> Option<ProbeReport> {
     if matches!(stage, Stage::Probe(_)) { decode(result) } else { None }
 }
 
 /// Returns the blobs that a result refers to.
 pub fn result_blobs(stage: &Stage, result: &[u8]) -> Vec<Digest> {
     let mut digests: Vec<Digest> = files(stage, result).iter().map(|(file, _)| file.digest).collect();
-    if let Some(probed) = probe_result(stage, result) {
+    if let Some(ProbeReport { probed, clip }) = probe_report(stage, result) {
         digests.extend([probed.outline, probed.index].into_iter().chain(probed.remuxed));
+        digests.extend(clip.map(|clip| clip.muxed.output.digest));
     }
     digests.sort_unstable();
     digests.dedup();
@@ -144,20 +152,35 @@ pub fn result_blobs(stage: &Stage, result: &[u8]) -> Vec<Digest> {
 /// # Errors
 /// If a blob cannot be read.
 pub fn check_blobs(container: Container, stage: &Stage, result: &[u8], blobs: &dyn Blobs) -> Result<u32, Fault> {
-    if let Some(probed) = probe_result(stage, result) {
+    if let Some(ProbeReport { probed, clip }) = probe_report(stage, result) {
         let index_bytes = blobs.bytes(&probed.index)?;
         // The index takes at least one byte per frame.
-        let fits_index = |outline: Outline| (outline.frame_count()..=INDEX_BYTES_MAX).contains(&index_bytes);
-        return Ok(bit_if(!Outline::read(&probed.outline, blobs)?.is_some_and(fits_index), CHECK_OUTLINE));
+        let fits_index = |outline: &Outline| (outline.frame_count()..=INDEX_BYTES_MAX).contains(&index_bytes);
+        let Some(outline) = Outline::read(&probed.outline, blobs)?.filter(fits_index) else { return Ok(CHECK_OUTLINE) };
+        let Some(clip) = clip else { return Ok(0) };
+        return check_file(clip.muxed.output, container, &outline.output, outline.frame_count(), blobs);
     }
     let (Stage::Encode { summary, .. } | Stage::Mux { summary, .. }) = stage else { return Ok(0) };
     for (file, frame_count) in files(stage, result) {
-        if blobs.bytes(&file.digest)? != file.bytes {
-            return Ok(CHECK_SIZE);
-        }
-        if !holds_video(file, container, (summary.output.width, summary.output.height), frame_count, blobs)? {
-            return Ok(CHECK_CONTAINER);
+        let failed = check_file(file, container, &summary.output, frame_count, blobs)?;
+        if failed != 0 {
+            return Ok(failed);
         }
     }
     Ok(0)
+}
+
+/// Checks that a file has its stated size, and holds `frame_count` frames of this `format`. Returns the bit of the first
+/// check that failed, or 0.
+fn check_file(
+    file: BlobRef,
+    container: Container,
+    format: &FrameFormat,
+    frame_count: u64,
+    blobs: &dyn Blobs,
+) -> Result<u32, Fault> {
+    if blobs.bytes(&file.digest)? != file.bytes {
+        return Ok(CHECK_SIZE);
+    }
+    Ok(bit_if(!holds_video(file, container, (format.width, format.height), frame_count, blobs)?, CHECK_CONTAINER))
 }

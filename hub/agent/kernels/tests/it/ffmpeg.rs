@@ -3,7 +3,9 @@
 use forge_adapters::ffmpeg::Ffmpeg;
 use forge_adapters::ffmpeg::codec::{AudioCodec, Word};
 use forge_adapters::ffmpeg::outline::{AudioEncoding, FrameFormat, Outline, Role, SEGMENTS_MAX, Track};
-use forge_adapters::ffmpeg::stages::{BlobRef, EncodedSegment, Operation, Payload, ProbeResult, SegmentFile, Stage};
+use forge_adapters::ffmpeg::stages::{
+    BlobRef, Clip, EncodedSegment, MuxResult, Operation, Payload, ProbeReport, ProbeResult, SegmentFile, Stage,
+};
 use forge_conformance::MemoryBlobs;
 use forge_contract::adapter::{Adapter, Fault, FinishedStage, JobProgress, Plan, PlanHints, Reducer};
 use forge_event::FailureCode;
@@ -46,10 +48,16 @@ impl Job {
 
     /// Finishes the probe, and returns the bits of the checks that its result fails.
     fn probe(&mut self, outline: &Outline) -> u32 {
+        self.probe_with(outline, None)
+    }
+
+    /// Like [`Job::probe`], for a probe that may have transcoded a clip.
+    fn probe_with(&mut self, outline: &Outline, clip: Option<Clip>) -> u32 {
         let outline = &Outline { segment_us: outline.segment_us[..outline.segments.len()].into(), ..outline.clone() };
         let plan = self.plan().expect("a plan");
         let index = self.blobs.keep(&vec![0; 250 * SEGMENTS_MAX]);
-        let result = encode(&ProbeResult { outline: self.blobs.keep(&encode(outline)), index, remuxed: None });
+        let probed = ProbeResult { outline: self.blobs.keep(&encode(outline)), index, remuxed: None };
+        let result = encode(&ProbeReport { probed, clip });
         let bits = Ffmpeg.check_blobs(&self.spec, &plan.body, 0, &result, &self.blobs).expect("readable blobs");
         self.stages.push((plan, vec![result]));
         bits
@@ -225,6 +233,17 @@ fn a_file_that_is_not_a_video_is_rejected() {
         let mut forged = segment(110);
         forged.file.as_mut().expect("a file").blob.digest = job.blobs.keep(&b"not a video".repeat(10));
         assert_eq!(Ffmpeg.check_blobs(&job.spec, &plan.body, 0, &encode(&vec![forged]), &job.blobs), Ok(1 << 4));
+    }
+}
+
+#[test]
+fn a_clip_that_is_not_a_video_is_rejected() {
+    for (stated_bytes, failed_check) in [(110, 1 << 4), (111, 1 << 2)] {
+        let mut job = Job::new(json!({}));
+        let output = BlobRef { digest: job.blobs.keep(&b"not a video".repeat(10)), bytes: stated_bytes };
+        let muxed = MuxResult { output, first_pts: 0, last_pts: 0, has_decoding_errors: false };
+        let outline = Outline { segments: vec![1], ..outline(Vec::new()) };
+        assert_eq!(job.probe_with(&outline, Some(Clip { muxed, video_bytes: 50 })), failed_check);
     }
 }
 

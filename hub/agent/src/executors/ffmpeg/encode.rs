@@ -4,10 +4,11 @@
 //! frames shows as a difference between the segment's timestamps and the index.
 
 use super::index::{Access, Index};
+use super::mux::VideoInput;
 use super::packets::Written;
 use super::rate::Rate;
 use super::timestamps::{MICROSECONDS, hash_times, rescale, seconds};
-use super::tool::{self, DECODING_ERRORS, INPUT, Meter, ToolError};
+use super::tool::{self, CORRUPT_FRAME, DECODING_ERRORS, INPUT, Meter, ToolError};
 use super::video::Properties;
 use crate::attempt::AgentHost;
 use crate::runner::Scratch;
@@ -168,6 +169,11 @@ impl<'a> Encoder<'a> {
         rescale(self.filter_time(frame), self.source.index.time_base, (1, self.outline.timescale)).max(0)
     }
 
+    /// Returns the time of every frame in the output, in ticks.
+    pub fn output_times(&self) -> Vec<i64> {
+        (0..self.times.len()).map(|frame| self.output_time(frame)).collect()
+    }
+
     /// Encodes a segment in two passes, aiming at an average of `bitrate`. Encoders often miss their target on such a
     /// short clip, so the last pass is repeated with a corrected bitrate if necessary.
     fn encode_to_size(
@@ -310,7 +316,7 @@ impl<'a> Encoder<'a> {
         // If a frame may take two packets, a packet without an output frame is normal, so a lost frame cannot be
         // detected from the timestamps. Look for decoding errors in ffmpeg's log instead.
         let has_rejected_packets = self.source.has_packet_pairs && is_logged(&DECODING_ERRORS, scratch)?;
-        let is_damaged = has_rejected_packets || tool::is_logged(&["corrupt decoded frame"], scratch)?;
+        let is_damaged = has_rejected_packets || tool::is_logged(&[CORRUPT_FRAME], scratch)?;
         let mut attempt = Attempt { is_damaged, seek_us, ..Attempt::default() };
         if !tool::is_logged(&["Output file is empty", "Cannot determine format of input"], scratch)? {
             ended.map_err(|error| error.into_stop(FailureCode::EncodeFailed))?;
@@ -362,6 +368,25 @@ impl<'a> Encoder<'a> {
         frames.start.saturating_sub(if self.spec.video.deinterlace == Deinterlace::Off { 0 } else { 2 })
     }
 
+    /// Returns the arguments with which ffmpeg encodes the whole video as the stream at `position` in the job's output.
+    pub fn whole_video(&self, position: usize, host: &dyn AgentHost) -> VideoInput {
+        let encoding = self.encoding(&(0..self.times.len()), Rate::of(&self.spec.video, self.outline), host);
+        let words: Vec<&str> = encoding.split_whitespace().collect();
+        let mut stream = format!("-map 0:{}", self.stream());
+        // Apply each option to this stream only, so that it affects neither the audio nor any copied video.
+        for (name, value) in words.iter().step_by(2).zip(words.iter().skip(1).step_by(2)) {
+            let name = name.trim_end_matches(":v");
+            stream += &format!(" {name}:{position} {value}");
+        }
+        // x264 reports an exceeded level only as a warning, as ffmpeg does a corrupt frame.
+        VideoInput { verbosity: "warning", input: self.input(None), stream }
+    }
+
+    /// Returns the index of the video among the source's streams.
+    fn stream(&self) -> u16 {
+        self.outline.tracks.iter().find(|track| matches!(track.role, Role::Video(_))).map_or(0, |track| track.stream)
+    }
+
     /// Returns the arguments with which ffmpeg encodes `frames` into the segment file.
     fn command(
         &self,
@@ -371,7 +396,32 @@ impl<'a> Encoder<'a> {
         options: &str,
         host: &dyn AgentHost,
     ) -> String {
-        let Outline { demuxer, origin_us, timescale, tracks, .. } = self.outline;
+        let timescale = self.outline.timescale;
+        let start_us = rescale(self.output_time(frames.start), (1, timescale), MICROSECONDS);
+        format!(
+            "-copyts -max_error_rate 1 {} -map 0:{} -map_metadata -1 -map_chapters -1 -output_ts_offset {} {} {options} {}",
+            self.input(seek_us),
+            self.stream(),
+            seconds(-start_us),
+            self.encoding(frames, rate, host),
+            tool::listed_output(SEGMENT, self.spec.container, timescale),
+        )
+    }
+
+    /// Returns the arguments with which ffmpeg opens the source, and starts to decode it at `seek_us`.
+    fn input(&self, seek_us: Option<i64>) -> String {
+        let seek =
+            seek_us.map_or(String::new(), |us| format!("-noaccurate_seek -seek_timestamp 1 -ss {}", seconds(us)));
+        let stream = self.stream();
+        let decoder =
+            self.source.properties.decoder.as_ref().map_or(String::new(), |name| format!("-c:{stream} {name}"));
+        let source = tool::input(INPUT, self.outline.demuxer.as_str());
+        format!("-itsoffset {} {seek} {decoder} {source}", seconds(-self.outline.origin_us))
+    }
+
+    /// Returns the options with which ffmpeg filters and encodes `frames`. Each is a name and one value.
+    fn encoding(&self, frames: &Range<usize>, rate: Rate<'_>, host: &dyn AgentHost) -> String {
+        let timescale = self.outline.timescale;
         let spec = self.spec;
         let SourceVideo { index, properties, .. } = self.source;
         // Builds the filter that keeps only `frames`. It has no lower bound at the start of the video and no upper
@@ -401,26 +451,15 @@ impl<'a> Encoder<'a> {
             }
         };
         chain.extend(properties.filters(spec));
-        let seek =
-            seek_us.map_or(String::new(), |us| format!("-noaccurate_seek -seek_timestamp 1 -ss {}", seconds(us)));
-        let stream = tracks.iter().find(|track| matches!(track.role, Role::Video(_))).map_or(0, |track| track.stream);
-        let start_us = rescale(self.output_time(frames.start), (1, *timescale), MICROSECONDS);
-        let decoder = properties.decoder.as_ref().map_or(String::new(), |name| format!("-c:{stream} {name}"));
         let span = self.output_time(frames.end - 1) - self.output_time(frames.start);
         let steps = (frames.len() as i64 - 1).max(1) * i64::from(spec.video.frames_per_frame());
         let ticks_per_frame = span / steps;
         let duration = rate.frame_duration(ticks_per_frame, &crate::executors::policy_of(host)).unwrap_or_default();
         // `vfr` passes timestamps through, except that it moves a frame off the timestamp of the previous one.
         format!(
-            "-copyts -max_error_rate 1 -itsoffset {} {seek} {decoder} {} -map 0:{stream} -map_metadata -1 -map_chapters -1 \
-            -vf {},settb=1/{timescale} -fps_mode vfr -enc_time_base 1:{timescale} -output_ts_offset {} {} {options} \
-            {duration} {}",
-            seconds(-origin_us),
-            tool::input(INPUT, demuxer.as_str()),
+            "-filter:v {},settb=1/{timescale} -fps_mode vfr -enc_time_base 1:{timescale} {} {duration}",
             chain.join(","),
-            seconds(-start_us),
             properties.encoder(spec, rate),
-            tool::listed_output(SEGMENT, spec.container, *timescale),
         )
     }
 }

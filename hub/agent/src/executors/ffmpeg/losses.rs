@@ -3,6 +3,8 @@
 
 use super::ffprobe::{Frame, Media, Stream};
 use super::findings::Findings;
+use super::tool;
+use crate::runner::Scratch;
 use forge_adapters::ffmpeg::codec::{Filter, VideoCodec};
 use forge_adapters::ffmpeg::outline::{Role, Track};
 use forge_adapters::ffmpeg::spec::{Deinterlace, Spec};
@@ -39,6 +41,11 @@ const EQUIVALENT: [&[&str]; 8] = [
 const BT_601: [&str; 2] = ["bt470bg", "smpte170m"];
 /// The primaries and transfer characteristics of ordinary SDR video, which looks about the same without these tags.
 const ORDINARY_COLOURS: [&str; 5] = ["bt709", "bt470bg", "bt470m", "smpte170m", "iec61966-2-1"];
+
+/// The limits that an H.264 level imposes. Each pair has the text with which x264 reports that the limit is exceeded,
+/// and the name for the limit in the warning to the user.
+const LEVEL_LIMITS: [(&str, &str); 3] =
+    [("frame MB size", "frame size"), ("MB rate", "frame rate"), ("DPB size", "number of reference frames")];
 
 /// Returns whether a pixel format has an alpha channel.
 pub fn has_alpha(format: &str) -> bool {
@@ -212,6 +219,24 @@ fn of_playback(
         let profile = &stream.profile;
         findings.warn(format!("`{cause}` needs the {profile} profile, which many players lack; use a higher value"));
     }
+}
+
+/// Returns a warning if x264 has logged, in the last run of ffmpeg, that the video exceeds the spec's `level`. That run
+/// must have logged warnings.
+///
+/// # Errors
+/// Fails if the log cannot be opened.
+pub fn exceeded_level(spec: &Spec, scratch: &Scratch) -> Result<Option<String>, Stop> {
+    let Some(level) = spec.video.args.level() else { return Ok(None) };
+    for (message, limit) in LEVEL_LIMITS {
+        if tool::is_logged(&[message], scratch)? {
+            return Ok(Some(format!(
+                "the {limit} exceeds the limit of level {level}, so hardware decoders may refuse the video; use a \
+                higher `level`"
+            )));
+        }
+    }
+    Ok(None)
 }
 
 /// Warns if the output has lost subtitle styles, cover art or attachments, which some muxers ignore.

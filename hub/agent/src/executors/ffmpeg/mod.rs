@@ -4,6 +4,7 @@
 //! [words](forge_adapters::ffmpeg::codec::Word). Each process runs in the sandbox, in a scratch directory that contains
 //! its only inputs.
 
+mod clip;
 mod encode;
 mod ffprobe;
 mod findings;
@@ -22,7 +23,7 @@ mod video;
 use crate::attempt::AgentHost;
 use forge_adapters::ffmpeg::outline::Outline;
 use forge_adapters::ffmpeg::spec::Spec;
-use forge_adapters::ffmpeg::stages::{Operation, Payload, ProbeResult};
+use forge_adapters::ffmpeg::stages::{FINISHED, Operation, Payload, ProbeResult};
 use forge_kernels::host::Stop;
 
 pub(crate) use installed::examine;
@@ -44,6 +45,7 @@ pub fn run(payload: &[u8], host: &mut dyn AgentHost) -> Result<Vec<u8>, Stop> {
             encode::run(&spec, &outline(&probed, host)?, &probed, &segments, bitrate_max, host)
         }
         Operation::Mux { probed, files } => mux::run(&spec, &outline(&probed, host)?, &probed, &files, host),
+        Operation::Finish => Ok(FINISHED.to_vec()),
     }
 }
 

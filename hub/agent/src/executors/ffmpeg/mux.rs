@@ -48,30 +48,42 @@ pub fn run(
         host.progress(200 * done / files.len() as u64, 1000)?;
     }
     let muxer = Muxer { container: spec.container, outline, tracks: &outline.tracks, origin_us: outline.origin_us };
-    let video_position = muxer.video_position();
-    let mut options = if spec.container.is_matroska() { String::new() } else { "-movflags +faststart".into() };
-    if let Some((start_us, duration_us)) = outline.last_frame_us {
-        // Restore the duration of the last frame, which the filter selects by its start time. Subtract 1 ms from that
-        // time, because the container may round timestamps to milliseconds.
-        let from = start_us as f64 / 1e6 - 0.001;
-        let duration = duration_us as f64 / 1e6;
-        options += &format!(
-            " -bsf:{video_position} setts=pts=PTS:dts=DTS:duration=if(gte(PTS*TB\\,{from})\\,{duration}/TB\\,DURATION)"
-        );
-    }
     let meter = Meter::frames(files.iter().map(|file| u64::from(file.frame_count)).sum(), 200..850);
     muxer
-        .write(&segments, &options, meter, &scratch, host)?
+        .join(&segments, &final_options(spec.container, outline), meter, &scratch, host)?
         .map_err(|error| error.into_stop(FailureCode::MuxFailed))?;
     let has_decoding_errors = tool::is_logged(&DECODING_ERRORS, &scratch)?;
     if has_decoding_errors {
         spec.tolerance().judge(Fault::new(FailureCode::AudioUnreadable, tool::summarize_log(&scratch)))?;
     }
-    let times = frame_times(OUTPUT, video_position, &scratch, host)?;
+    let times = frame_times(OUTPUT, video_position(&outline.tracks), &scratch, host)?;
     let (first_pts, last_pts) = check_times(&times, files, outline.timescale)?;
     host.progress(900, 1000)?;
     let output = tool::upload(OUTPUT, &scratch, host)?;
     Ok(encoding::encode(&MuxResult { output, first_pts, last_pts, has_decoding_errors }))
+}
+
+/// Returns the index of the encoded video among the streams of an output with these tracks.
+pub fn video_position(tracks: &[Track]) -> usize {
+    // MP4 stores cover art in its metadata, so a demuxer lists it after the tracks.
+    let mut stored = tracks.iter().filter(|track| track.role != Role::Cover);
+    stored.position(|track| matches!(track.role, Role::Video(_))).unwrap_or(0)
+}
+
+/// Returns the ffmpeg options that the job's output needs, but the output of a trial does not.
+pub fn final_options(container: Container, outline: &Outline) -> String {
+    let mut options = if container.is_matroska() { String::new() } else { "-movflags +faststart".into() };
+    if let Some((start_us, duration_us)) = outline.last_frame_us {
+        // Restore the duration of the last frame, which the filter selects by its start time. Subtract 1 ms from that
+        // time, because the container may round timestamps to milliseconds.
+        let from = start_us as f64 / 1e6 - 0.001;
+        let duration = duration_us as f64 / 1e6;
+        let position = video_position(&outline.tracks);
+        options += &format!(
+            " -bsf:{position} setts=pts=PTS:dts=DTS:duration=if(gte(PTS*TB\\,{from})\\,{duration}/TB\\,DURATION)"
+        );
+    }
+    options
 }
 
 fn first_pts(file: &SegmentFile) -> i64 {
@@ -110,7 +122,17 @@ fn check_times(times: &[i64], files: &[SegmentFile], timescale: u32) -> Result<(
     Ok((first.unsigned_abs(), last.unsigned_abs()))
 }
 
-/// Joins encoded video segments and the other tracks of the source file ([`INPUT`]) into the output file ([`OUTPUT`]).
+/// The arguments that give ffmpeg the output's video.
+pub struct VideoInput {
+    /// The log level, such as `error`.
+    pub verbosity: &'static str,
+    /// Opens ffmpeg's input 0.
+    pub input: String,
+    /// Maps the video from input 0, and copies or encodes it.
+    pub stream: String,
+}
+
+/// Writes the video and the other tracks of the source file ([`INPUT`]) into the output file ([`OUTPUT`]).
 pub struct Muxer<'a> {
     pub container: Container,
     pub outline: &'a Outline,
@@ -130,19 +152,12 @@ impl Muxer<'_> {
         self.tracks.iter().filter(|track| !self.is_attached(track))
     }
 
-    /// Returns the index of the encoded video among the output's streams.
-    pub fn video_position(&self) -> usize {
-        // MP4 stores cover art in its metadata, so a demuxer lists it after the tracks.
-        let mut stored = self.tracks.iter().filter(|track| track.role != Role::Cover);
-        stored.position(|track| matches!(track.role, Role::Video(_))).unwrap_or(0)
-    }
-
     /// Runs ffmpeg to join the segments and write the output file. For each segment, `segments` has the name of its
     /// scratch file and the time of its first frame in the output, in microseconds.
     ///
     /// # Errors
     /// See [`tool::ffmpeg`].
-    pub fn write(
+    pub fn join(
         &self,
         segments: &[(String, i64)],
         options: &str,
@@ -158,7 +173,29 @@ impl Muxer<'_> {
                 None => format!("file {name}\n"),
             });
         scratch.write(LIST, entries.map(|entry| Ok(entry.into_bytes())))?;
+        let offset = seconds(segments.first().map_or(0, |(_, start_us)| *start_us));
+        let list = tool::input(LIST, &format!("concat,{}", tool::OUTPUT_DEMUXERS));
+        let position = video_position(self.tracks);
+        let video = VideoInput {
+            verbosity: "error",
+            input: format!("-itsoffset {offset} -f concat -auto_convert 0 {list}"),
+            stream: format!("-map 0:0 -c:{position} copy -map_metadata:s:{position} 0:s:0"),
+        };
+        self.write(&video, options, meter, scratch, host)
+    }
 
+    /// Runs ffmpeg to write the output file.
+    ///
+    /// # Errors
+    /// See [`tool::ffmpeg`].
+    pub fn write(
+        &self,
+        video: &VideoInput,
+        options: &str,
+        meter: Meter,
+        scratch: &Scratch,
+        host: &mut dyn AgentHost,
+    ) -> Result<Result<(), ToolError>, Stop> {
         // Covers that become attachments are first extracted to files by a separate run, and follow all mapped streams.
         let mut extract_args = String::new();
         let mut attach_args = String::new();
@@ -178,12 +215,12 @@ impl Muxer<'_> {
         {
             return Ok(Err(error));
         }
-        let (input_count, streams) = self.streams();
+        let (input_count, streams) = self.streams(video);
         let args = format!(
-            "-v error -copyts -max_error_rate 1 -itsoffset {} -f concat -auto_convert 0 {} {} {streams} {attach_args} \
+            "-v {} -copyts -max_error_rate 1 {} {} {streams} {attach_args} \
             -map_metadata 1 -map_chapters 1 -threads 1 -flags +bitexact -strict experimental {options} {}",
-            seconds(segments.first().map_or(0, |(_, start_us)| *start_us)),
-            tool::input(LIST, &format!("concat,{}", tool::OUTPUT_DEMUXERS)),
+            video.verbosity,
+            video.input,
             format!(" -itsoffset {} {source}", seconds(-self.origin_us)).repeat(input_count),
             tool::output(OUTPUT, self.container, self.outline.timescale),
         );
@@ -195,7 +232,7 @@ impl Muxer<'_> {
     ///
     /// Each track reads the source separately. If they shared an input, the search for a sparse track's next packet
     /// would push the others far ahead of the video, and the output would be badly interleaved.
-    fn streams(&self) -> (usize, String) {
+    fn streams(&self, video: &VideoInput) -> (usize, String) {
         let mut input_count = 0;
         let mut args = String::new();
         for (position, Track { stream, role, .. }) in self.mapped().enumerate() {
@@ -204,7 +241,7 @@ impl Muxer<'_> {
                 input_count += 1;
             }
 
-            // Input 0 is the encoded video. Tracks that read no packets from the source share its first copy, input 1.
+            // Input 0 has the video. Tracks that read no packets from the source share its first copy, input 1.
             let source = if has_packets { input_count } else { 1 };
             args += &format!(" -map_metadata:s:{position} {source}:s:{stream} ");
             args += &match role {
@@ -213,10 +250,7 @@ impl Muxer<'_> {
                     let flags = if names.is_empty() { "0".into() } else { names.join("+") };
                     let has_alpha = self.outline.output.pix_fmt.as_str() == "yuva420p";
                     let opaque = if has_alpha { String::new() } else { format!("-metadata:s:{position} alpha_mode=") };
-                    format!(
-                        "-map 0:0 {opaque} -c:{position} copy -disposition:{position} {flags} \
-                        -map_metadata:s:{position} 0:s:0 -metadata:s:{position} encoder="
-                    )
+                    format!("{} {opaque} -disposition:{position} {flags} -metadata:s:{position} encoder=", video.stream)
                 }
                 Role::Audio(audio) if audio.codec != AudioCodec::Copy => {
                     format!("-map {source}:{stream} {}", audio_options(audio, position))

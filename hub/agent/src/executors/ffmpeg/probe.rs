@@ -1,13 +1,15 @@
 //! The first stage of a transcode (the probe). It lists the source's packets, runs a short trial encode to find
-//! problems early, and splits the video into segments that can be encoded in parallel.
+//! problems early, and splits the video into segments that can be encoded in parallel. It transcodes a very short
+//! video completely instead; see [`clip`].
 
+use super::clip;
 use super::encode::{Encoder, SEGMENT, SourceVideo};
 use super::ffprobe::{Frame, Media, Stream, ratio};
 use super::findings::{Findings, located};
 use super::index::{Access, Index};
 use super::installed::Build;
 use super::losses;
-use super::mux::{Muxer, OUTPUT};
+use super::mux::{Muxer, OUTPUT, video_position};
 use super::packets::{JUMP_US, Listing, Occurrences, Packet};
 use super::tool::{self, INPUT, Meter};
 use super::tracks::{self, Wanted};
@@ -18,7 +20,7 @@ use forge_adapters::ffmpeg::codec::Word;
 use forge_adapters::ffmpeg::estimates::frame_ns;
 use forge_adapters::ffmpeg::outline::{FrameFormat, Outline, SEGMENTS_MAX, TIME_US_MAX, TIMESCALE_MAX, Track};
 use forge_adapters::ffmpeg::spec::Spec;
-use forge_adapters::ffmpeg::stages::ProbeResult;
+use forge_adapters::ffmpeg::stages::{ProbeReport, ProbeResult};
 use forge_event::{Digest, FailureCode};
 use forge_kernels::host::Stop;
 use forge_spec::encoding;
@@ -46,12 +48,8 @@ const TRIAL_PACKETS: usize = 256;
 /// How ffmpeg reports a codec that its build or the container lacks.
 const UNSUPPORTED: [&str; 4] =
     ["not currently supported in container", "only supported in", "Unknown encoder", "Unknown decoder"];
-/// The limits that an H.264 level imposes. Each pair has the text with which x264 reports that the limit is exceeded,
-/// and the name for the limit in the warning to the user.
-const LEVEL_LIMITS: [(&str, &str); 3] =
-    [("frame MB size", "frame size"), ("MB rate", "frame rate"), ("DPB size", "number of reference frames")];
 
-/// Probes the source and returns an encoded [`ProbeResult`].
+/// Probes the source and returns an encoded [`ProbeReport`].
 ///
 /// # Errors
 /// Fails if ffmpeg rejects the source or the spec, or if the source has a defect that the job does not tolerate.
@@ -118,9 +116,20 @@ pub fn run(spec: &Spec, build: &Build, host: &mut dyn AgentHost) -> Result<Vec<u
     let has_packet_pairs = matches!((&*stream.codec_name, has_fields), ("h264", true) | ("vp8" | "mpeg4", _));
     let mut video = SourceVideo { index, properties: Properties::of(stream, &frame), has_packet_pairs };
 
-    outline.output = encode_trial(spec, &outline, &video, &frame, &mut findings, &scratch, host)?;
-    let start_us = source.media.start_us();
-    let (tracks, output, position) = mux_trial(spec, &outline, &wanted, start_us, &mut findings, &scratch, host)?;
+    let clip_output = clip::transcode(spec, &outline, &video, &mut findings, &scratch, host)?;
+    let is_transcoded = clip_output.is_some();
+    let output = match clip_output {
+        Some(output) => output,
+        None => {
+            outline.output = encode_trial(spec, &outline, &video, &frame, &mut findings, &scratch, host)?;
+            let start_us = source.media.start_us();
+            let (tracks, output) = mux_trial(spec, &outline, &wanted, start_us, &mut findings, &scratch, host)?;
+            outline.tracks = tracks;
+            output
+        }
+    };
+    tracks::report_copies(&wanted, &outline.tracks, &mut findings);
+    let position = video_position(&outline.tracks);
     let (Some(output_stream), Some(output_frame)) = (output.streams.get(position), output.first_frame(position as u16))
     else {
         return Err(Stop::failed(
@@ -129,13 +138,17 @@ pub fn run(spec: &Spec, build: &Build, host: &mut dyn AgentHost) -> Result<Vec<u
         ));
     };
     losses::of_video((stream, &frame), (output_stream, output_frame), spec, &mut findings)?;
-    losses::of_tracks(&tracks, &output, spec, &mut findings);
+    losses::of_tracks(&outline.tracks, &output, spec, &mut findings);
     let aspect = ratio(&output_stream.sample_aspect_ratio).unwrap_or((0, 1));
     video.properties.geometry = Some(((output_frame.width, output_frame.height), aspect));
     video.properties.output_pix_fmt = Some(Word::or_unknown(&output_frame.pix_fmt));
-    outline.tracks = tracks;
     outline.output = format_of(output_frame);
-    outline.segments = segments(spec, &outline, &video.index, times.len() as u64, &mut findings);
+    let output_packets = output.packets_of(position as u16);
+    outline.segments = if is_transcoded {
+        vec![times.len() as u32]
+    } else {
+        segments(spec, &outline, &video.index, times.len() as u64, &mut findings)
+    };
     outline.segment_us = segment_durations_us(&outline, &video.index, &times);
     outline.preroll_frames = video.index.preroll_frames(&outline.segments);
     outline.warnings = findings.into_warnings();
@@ -146,9 +159,10 @@ pub fn run(spec: &Spec, build: &Build, host: &mut dyn AgentHost) -> Result<Vec<u
         ));
     }
     host.progress(900, 1000)?;
+    let clip = if is_transcoded { Some(clip::upload(&output_packets, &scratch, host)?) } else { None };
     let outline = host.put(&encoding::encode(&outline))?;
     let index = host.put(&encoding::encode(&video))?;
-    Ok(encoding::encode(&ProbeResult { outline, index, remuxed }))
+    Ok(encoding::encode(&ProbeReport { probed: ProbeResult { outline, index, remuxed }, clip }))
 }
 
 /// The streams and packets of [`INPUT`].
@@ -286,16 +300,8 @@ fn encode_trial(
         let is_unsupported = UNSUPPORTED.iter().any(|message| error.0.contains(message));
         error.into_stop(if is_unsupported { FailureCode::UnsupportedCodec } else { FailureCode::EncodeFailed })
     })?;
-    for (message, limit) in LEVEL_LIMITS {
-        if let Some(level) = spec.video.args.level()
-            && tool::is_logged(&[message], scratch)?
-        {
-            findings.warn(format!(
-                "the {limit} exceeds the limit of level {level}, so hardware decoders may refuse the video; use a \
-                higher `level`"
-            ));
-            break;
-        }
+    if let Some(warning) = losses::exceeded_level(spec, scratch)? {
+        findings.warn(warning);
     }
     if !losses::has_alpha(&frame.pix_fmt) {
         return Ok(format_of(frame));
@@ -383,7 +389,7 @@ fn timescale(spec: &Spec, index: &Index) -> u32 {
 }
 
 /// Writes a short test output from the trial encode and the first second of the other tracks, to find out which tracks
-/// the container accepts. Returns those tracks, ffprobe's report on the test output, and the index of its video stream.
+/// the container accepts. Returns those tracks, and ffprobe's report on the test output.
 fn mux_trial(
     spec: &Spec,
     outline: &Outline,
@@ -392,16 +398,14 @@ fn mux_trial(
     findings: &mut Findings<'_>,
     scratch: &Scratch,
     host: &mut dyn AgentHost,
-) -> Result<(Vec<Track>, Media, usize), Stop> {
-    let mut video_position = 0;
+) -> Result<(Vec<Track>, Media), Stop> {
     let mut try_mux = |tracks: &[Track]| {
         let muxer = Muxer { container: spec.container, outline, tracks, origin_us };
-        video_position = muxer.video_position();
-        muxer.write(&[(SEGMENT.into(), 0)], "-t 1", Meter::NONE, scratch, host)
+        muxer.join(&[(SEGMENT.into(), 0)], "-t 1", Meter::NONE, scratch, host)
     };
     let tracks = tracks::negotiate(wanted, spec, &mut try_mux, findings)?;
     let output = Media::probe((OUTPUT, tool::OUTPUT_DEMUXERS), TRIAL_PACKETS, "", scratch, host)?;
-    Ok((tracks, output.map_err(|error| error.into_stop(FailureCode::MuxFailed))?, video_position))
+    Ok((tracks, output.map_err(|error| error.into_stop(FailureCode::MuxFailed))?))
 }
 
 /// Splits the video into segments, and returns the number of frames in each. The split depends only on the source and

@@ -34,6 +34,8 @@ const DISK_FULL_MESSAGES: [&str; 2] = ["No space left on device", "Disk quota ex
 /// How ffmpeg releases report a packet that cannot be decoded.
 pub const DECODING_ERRORS: [&str; 4] =
     ["Error while decoding stream", "Error submitting packet to decoder", "Decoding error", "Error decoding subtitles"];
+/// How ffmpeg reports a frame in which the decoder has concealed errors.
+pub const CORRUPT_FRAME: &str = "corrupt decoded frame";
 /// The tag with which ffmpeg, under `-v level+info`, marks informational log lines. These are skipped when the log is
 /// searched for errors, because they quote the source's metadata, which could contain any text.
 const INFO: &str = "[info]";

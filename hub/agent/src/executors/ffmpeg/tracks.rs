@@ -222,9 +222,13 @@ pub fn negotiate(
         }
         try_mux(&tracks)?.map_err(|error| error.into_stop(FailureCode::MuxFailed))?;
     }
+    Ok(tracks)
+}
+
+/// Warns about the copied `tracks` that the user may expect to be re-encoded: audio that the spec does not name, and
+/// extra video.
+pub fn report_copies(wanted: &[Wanted<'_>], tracks: &[Track], findings: &mut Findings<'_>) {
     for wanted in wanted {
-        // Warn about tracks that the user may expect to be re-encoded: audio that the spec does not name, and extra
-        // video.
         let is_copied = |track: &Track| match &track.role {
             Role::Audio(audio) => audio.codec == AudioCodec::Copy && !wanted.is_required,
             role => *role == Role::Other && wanted.stream.is_video(),
@@ -233,5 +237,4 @@ pub fn negotiate(
             findings.warn(format!("copied {} without re-encoding it", wanted.stream.label()));
         }
     }
-    Ok(tracks)
 }

@@ -20,6 +20,8 @@ struct Footprint {
     reserved: Resources,
     source_bytes_read: u64,
     permille: u64,
+    /// How often it started ffmpeg or ffprobe.
+    program_starts: u64,
 }
 
 /// Watches a shard's calls to its host.
@@ -28,6 +30,8 @@ struct Watcher<'a> {
     reserved: Resources,
     source: Digest,
     source_bytes_read: Cell<u64>,
+    /// A shard asks for its reservation once for its scratch directory, and once to limit each program that it starts.
+    reservation_queries: Cell<u64>,
     permille: u64,
 }
 
@@ -57,6 +61,7 @@ impl Host for Watcher<'_> {
     }
 
     fn resources(&self) -> Resources {
+        self.reservation_queries.update(|count| count + 1);
         self.reserved
     }
 }
@@ -69,11 +74,19 @@ fn watch(source: &[u8], spec: Value, memory_bytes: Option<u64>) -> (Result<Vec<u
     let run = |payload: &[u8], host: &mut dyn Host| {
         let reserved =
             Resources { memory_bytes: memory_bytes.unwrap_or(host.resources().memory_bytes), ..host.resources() };
-        let mut watcher = Watcher { host, reserved, source, source_bytes_read: Cell::new(0), permille: 0 };
+        let mut watcher = Watcher {
+            host,
+            reserved,
+            source,
+            source_bytes_read: Cell::new(0),
+            reservation_queries: Cell::new(0),
+            permille: 0,
+        };
         let result = ffmpeg::run(payload, &mut Standalone(&mut watcher));
         let source_bytes_read = watcher.source_bytes_read.get();
         let permille = watcher.permille;
-        footprints.borrow_mut().push(Footprint { reserved, source_bytes_read, permille });
+        let program_starts = watcher.reservation_queries.get().saturating_sub(1);
+        footprints.borrow_mut().push(Footprint { reserved, source_bytes_read, permille, program_starts });
         result
     };
     let ended = TestJob { run: &run, ..bench(&blobs, source, spec, &[]) }.job(Some(1), false);
@@ -86,11 +99,37 @@ fn a_small_video_fits_a_small_agent_and_reports_progress() {
     let Some(dir) = MediaDir::open() else { return };
     dir.ffmpeg("-f lavfi -i testsrc2=s=640x360:d=0.4 -f lavfi -i sine=d=0.4 -c:v mpeg4 source.mp4");
     let (ended, shards) =
-        watch(&dir.read("source.mp4"), json!({"video": {"codec": "libx264"}, "container": "mkv"}), None);
-    assert!(ended.is_ok() && shards.len() == 3, "{ended:?} {shards:?}");
+        watch(&dir.read("source.mp4"), json!({"video": {"cell_frames": 5}, "container": "mkv"}), None);
+    assert!(ended.is_ok() && shards.len() == 4, "{ended:?} {shards:?}");
     let fits = |bytes: u64| (1..=512 << 20).contains(&bytes);
     let is_good = |s: &Footprint| fits(s.reserved.memory_bytes) && fits(s.reserved.disk_bytes) && s.permille > 500;
     assert!(shards.iter().all(is_good), "{shards:?}");
+}
+
+/// Runs a job that succeeds, and returns how many programs each of its shards has started.
+fn program_starts(source: &[u8], spec: Value) -> Vec<u64> {
+    let (ended, shards) = watch(source, spec, None);
+    assert!(ended.is_ok(), "{ended:?}");
+    shards.iter().map(|shard| shard.program_starts).collect()
+}
+
+#[test]
+fn a_clip_starts_three_programs_and_a_segment_one() {
+    let Some(dir) = MediaDir::open() else { return };
+    dir.ffmpeg("-f lavfi -i testsrc2=s=96x64:r=30:d=1 -f lavfi -i sine=d=1 -preset ultrafast source.mp4");
+    let source = dir.read("source.mp4");
+    assert_eq!(program_starts(&source, json!({})), [3, 0]);
+    assert_eq!(program_starts(&source, json!({"video": {"cell_frames": 15}})), [4, 1, 1, 2]);
+}
+
+#[test]
+fn a_damaged_clip_takes_the_usual_steps() {
+    let Some(dir) = MediaDir::open() else { return };
+    dir.ffmpeg("-f lavfi -i testsrc2=s=96x64:d=1 -c:v mpeg4 whole.mkv");
+    dir.ffmpeg(r"-i whole.mkv -c copy -bsf:v noise=amount=eq(n\,13) source.mkv");
+    let source = dir.read("source.mkv");
+    assert_eq!(watch(&source, json!({}), None).0, Err(FailureCode::InputDamaged));
+    assert_eq!(program_starts(&source, json!({"waive": ["input_damaged"]})).len(), 3);
 }
 
 #[cfg(target_os = "linux")]

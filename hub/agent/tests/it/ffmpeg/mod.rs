@@ -63,6 +63,20 @@ fn timestamps_and_audio_are_those_of_a_single_run_in_every_codec_and_container()
 }
 
 #[test]
+fn a_clip_equals_a_single_run() {
+    let Some(dir) = MediaDir::open() else { return };
+    dir.ffmpeg(&format!("{OPEN_GOP} source.mp4"));
+    for container in ["mp4", "mkv"] {
+        let single = format!("single.{container}");
+        dir.ffmpeg(&format!("-i source.mp4 -c:v libx264 -c:a aac -flags:a +bitexact {single}"));
+        let document = transcode(&dir, "source.mp4", json!({"container": container}), &[None]);
+        assert_eq!((&document["frames"], document.get("warnings")), (&json!(90), None), "{container}");
+        assert_eq!(times(&dir, "out"), times(&dir, &single), "{container}");
+        assert_eq!(dir.samples("out", 0), dir.samples(&single, 0), "{container}");
+    }
+}
+
+#[test]
 #[ignore = "encodes real videos"]
 fn variable_frame_rates_and_edit_lists_are_exact() {
     let Some(dir) = MediaDir::open() else { return };

@@ -41,12 +41,16 @@ fn matroska_keeps_every_track_flag_and_tag() {
     rich(&dir);
     let mut spec = fast("mkv");
     spec["audio"] = json!([{"track": 0, "codec": "copy"}, {"track": 1, "codec": "flac"}]);
-    let document = transcode(&dir, "source.mkv", spec, &[None]);
-    assert_eq!(document.get("warnings"), None);
-    assert_eq!(dir.probe("out", KEPT), dir.probe("source.mkv", KEPT));
-    assert_eq!(dir.samples("out", 0), dir.samples("source.mkv", 0));
-    assert_eq!(dir.cues("out", 0), CUES);
-    assert_eq!(document["subtitles"][1], json!({"track": 1, "codec": "hdmv_pgs_subtitle"}));
+    // The first job is transcoded as a clip, and the second is joined from segments.
+    for cell_frames in [json!(null), json!(13)] {
+        spec["video"]["cell_frames"] = cell_frames;
+        let document = transcode(&dir, "source.mkv", spec.clone(), &[None]);
+        assert_eq!(document.get("warnings"), None, "{spec}");
+        assert_eq!(dir.probe("out", KEPT), dir.probe("source.mkv", KEPT), "{spec}");
+        assert_eq!(dir.samples("out", 0), dir.samples("source.mkv", 0), "{spec}");
+        assert_eq!(dir.cues("out", 0), CUES, "{spec}");
+        assert_eq!(document["subtitles"][1], json!({"track": 1, "codec": "hdmv_pgs_subtitle"}));
+    }
 }
 
 #[test]
