@@ -158,9 +158,8 @@ impl VideoCodec {
         }
     }
 
-    /// The number of frames of which the default length of a video segment is a multiple. It is roughly a multiple of
-    /// the encoder's default keyframe interval, so cutting there adds no keyframes compared with encoding the video in
-    /// one piece.
+    /// The usual length of a video segment, in frames. It is roughly a multiple of the encoder's default keyframe
+    /// interval, so cutting there adds no keyframes compared with encoding the video in one piece.
     pub fn segment_unit(self) -> u32 {
         match self {
             VideoCodec::X264 | VideoCodec::X265 | VideoCodec::Ffv1 => 250,

@@ -73,7 +73,13 @@ const LOSSLESS_SAMPLE_NS: u64 = 15;
 // stereo sound at 48 kHz.
 const TYPICAL_PIXELS_PER_BYTE: u64 = 62;
 const TYPICAL_SAMPLES_PER_FRAME: u64 = 3200;
-const TYPICAL_SEGMENT_FRAMES: u64 = 250;
+
+/// Unless the job sets the segment length, each segment of a video is long enough to take at least this many
+/// nanoseconds to encode. That keeps the overhead of starting ffmpeg below 10%.
+const SEGMENT_NS_MIN: u64 = 4_000_000_000;
+/// A video that would have fewer segments than this gets shorter ones. More would gain little, because probing and
+/// joining take about as long as encoding a twentieth of the video.
+const SEGMENTS_WANTED: u64 = 20;
 
 /// Returns the encoding time per pixel. Rough figures for one CPU; they vary several-fold with the content.
 fn pixel_ns(video: &Video) -> u64 {
@@ -95,6 +101,19 @@ pub fn frame_ns(video: &Video, source: &FrameFormat, output: &FrameFormat) -> u6
     let deinterlacing = if video.deinterlace == Deinterlace::Off { 0 } else { DEINTERLACE_PIXEL_NS };
     let encoding = FRAME_NS + source.pixels() * deinterlacing + output.pixels() * pixel_ns(video);
     source.pixels() * DECODE_PIXEL_NS + u64::from(video.frames_per_frame()) * encoding
+}
+
+/// Returns the number of frames per segment that is best for speed, in a video of `frames` frames that each take
+/// `frame_ns` to encode. It is a multiple of any `keyint`. Otherwise, it is either a multiple of the codec's
+/// [unit](VideoCodec::segment_unit) or shorter than one, in which case the segments add keyframes to the output.
+pub fn segment_frames(video: &Video, frame_ns: u64, frames: u64) -> u64 {
+    let unit = u64::from(video.codec.segment_unit());
+    let length = (frames / SEGMENTS_WANTED).clamp(1, unit).max(SEGMENT_NS_MIN / frame_ns);
+    match video.args.keyint() {
+        Some(keyint) => length.next_multiple_of(u64::from(keyint)),
+        None if length < unit => length,
+        None => length.next_multiple_of(unit),
+    }
 }
 
 /// Returns the format that the output's frames will roughly have. Cropping, rotation and a change of the pixel format
@@ -221,7 +240,8 @@ pub fn later_stages(video: &Video, source: SourceSize, frame_count: Option<u64>)
     if is_clip(video, &input, frames, frames * TYPICAL_SAMPLES_PER_FRAME * LOSSY_SAMPLE_NS) {
         return Vec::from([LaterStage::single(FINISH_NS)]);
     }
-    let segments = frames.div_ceil(video.cell_frames.map_or(TYPICAL_SEGMENT_FRAMES, u64::from));
+    let default_length = segment_frames(video, frame_ns(video, &input, &output), frames);
+    let segments = frames.div_ceil(video.cell_frames.map_or(default_length, u64::from));
     let encoding = |video: &Video, runs: u64| {
         let frames_ns = (runs * frame_ns(video, &input, &output)).saturating_mul(frames + START_FRAMES * segments);
         let ns = frames_ns.saturating_add(PROCESS_NS * segments + 2 * BYTE_NS * source.bytes);

@@ -27,7 +27,7 @@ pub fn describe() -> Kind {
         optional("height", side(), "Scales to this height after `filters`, keeping the aspect ratio. H.264, HEVC and AV1 need an even size, unless `pix_fmt` has no chroma subsampling.").unit("pixels"),
         with_default("deinterlace", Type::Enum(&["off", "frame", "field"]), "off", "Deinterlaces with `bwdif` before `filters`. `frame` keeps the frame rate; `field` outputs a frame per field, which doubles it."),
         with_default("filters", list(Type::Choice(filters()), 0..=FILTERS_MAX), json!([]), "Filter chain, applied in order. Each item is an object with exactly one filter."),
-        optional("cell_frames", Type::Integer(1..=SEGMENT_FRAMES_MAX), "Length of the independently encoded segments, each of which starts with a keyframe. Must be a multiple of any `keyint`. Defaults to a multiple of the keyframe interval, at least 250 frames. A video has at most 1,000 segments.").unit("frames"),
+        optional("cell_frames", Type::Integer(1..=SEGMENT_FRAMES_MAX), "Length of the independently encoded segments, each of which starts with a keyframe. Must be a multiple of any `keyint`. Defaults to about 250 frames, or fewer to spread a short video over more agents. A video has at most 1,000 segments.").unit("frames"),
     ];
     let track = vec![
         required("track", Type::Integer(0..=255), "Zero-based index of the audio track in the source."),

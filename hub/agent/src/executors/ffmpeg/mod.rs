@@ -5,6 +5,7 @@
 //! its only inputs.
 
 mod clip;
+mod cuts;
 mod encode;
 mod ffprobe;
 mod findings;

@@ -3,10 +3,11 @@
 //! video completely instead; see [`clip`].
 
 use super::clip;
+use super::cuts::{self, segment_durations_us};
 use super::encode::{Encoder, SEGMENT, SourceVideo};
 use super::ffprobe::{Frame, Media, Stream, ratio};
 use super::findings::{Findings, located};
-use super::index::{Access, Index};
+use super::index::Index;
 use super::installed::Build;
 use super::losses;
 use super::mux::{Muxer, OUTPUT, video_position};
@@ -17,20 +18,13 @@ use super::video::Properties;
 use crate::attempt::AgentHost;
 use crate::runner::Scratch;
 use forge_adapters::ffmpeg::codec::Word;
-use forge_adapters::ffmpeg::estimates::frame_ns;
-use forge_adapters::ffmpeg::outline::{FrameFormat, Outline, SEGMENTS_MAX, TIME_US_MAX, TIMESCALE_MAX, Track};
+use forge_adapters::ffmpeg::outline::{FrameFormat, Outline, TIME_US_MAX, TIMESCALE_MAX, Track};
 use forge_adapters::ffmpeg::spec::Spec;
 use forge_adapters::ffmpeg::stages::{ProbeReport, ProbeResult};
 use forge_event::{Digest, FailureCode};
 use forge_kernels::host::Stop;
 use forge_spec::encoding;
 
-/// Unless the job sets the segment length, each segment of a video is long enough to take at least this many
-/// nanoseconds to encode. That keeps the overhead of starting ffmpeg below 10%.
-const SEGMENT_NS_MIN: u64 = 4_000_000_000;
-/// Unless the job sets the segment length, each segment of a video with a target or maximum bitrate lasts at least this
-/// many microseconds, because the encoder's rate control needs time to settle.
-const BITRATE_SEGMENT_US_MIN: u64 = 20_000_000;
 /// The fewest ticks per second in the timestamps of an MP4 or MOV output. ffmpeg uses the same minimum.
 const TIMESCALE_MIN: u32 = 10_000;
 /// If decoding the start of a video yields no frame, because it is damaged, the agent tries again with this many more
@@ -147,7 +141,7 @@ pub fn run(spec: &Spec, build: &Build, host: &mut dyn AgentHost) -> Result<Vec<u
     outline.segments = if is_transcoded {
         vec![times.len() as u32]
     } else {
-        segments(spec, &outline, &video.index, times.len() as u64, &mut findings)
+        cuts::segments(spec, &outline, &video.index, packets, &output_packets, &mut findings)
     };
     outline.segment_us = segment_durations_us(&outline, &video.index, &times);
     outline.preroll_frames = video.index.preroll_frames(&outline.segments);
@@ -312,21 +306,6 @@ fn encode_trial(
     Ok(format_of(encoded.unwrap_or_default().first_frame(0).unwrap_or(frame)))
 }
 
-/// Returns the duration of each of the video's segments in microseconds, given the time of every frame in ticks.
-fn segment_durations_us(outline: &Outline, index: &Index, times: &[i64]) -> Vec<u64> {
-    // One past the last frame, this returns the end of the video.
-    let start_us =
-        |frame: usize| times.get(frame).map_or(outline.duration_us, |time| index.us(time - times[0]).unsigned_abs());
-    let mut durations_us = Vec::new();
-    let mut start = 0;
-    for frame_count in &outline.segments {
-        let end = start + *frame_count as usize;
-        durations_us.push(start_us(end).saturating_sub(start_us(start)).max(1));
-        start = end;
-    }
-    durations_us
-}
-
 /// Returns a stream's first frame, from the `report` on the source if that reaches far enough. Otherwise it decodes the
 /// start of the stream. If the usual number of packets yields no frame, it tries again with more.
 fn first_frame(
@@ -406,96 +385,4 @@ fn mux_trial(
     let tracks = tracks::negotiate(wanted, spec, &mut try_mux, findings)?;
     let output = Media::probe((OUTPUT, tool::OUTPUT_DEMUXERS), TRIAL_PACKETS, "", scratch, host)?;
     Ok((tracks, output.map_err(|error| error.into_stop(FailureCode::MuxFailed))?))
-}
-
-/// Splits the video into segments, and returns the number of frames in each. The split depends only on the source and
-/// the job's spec, not on the agents, so that the output is reproducible.
-fn segments(spec: &Spec, outline: &Outline, index: &Index, frames: u64, findings: &mut Findings<'_>) -> Vec<u32> {
-    let video = &spec.video;
-    let keyint = video.args.keyint().map(u64::from);
-    let length_min = frames.div_ceil(SEGMENTS_MAX as u64).next_multiple_of(keyint.unwrap_or(1));
-    let length = match video.cell_frames.map(u64::from) {
-        Some(length) if length < length_min => {
-            findings
-                .warn(format!("`video.cell_frames` was raised to {length_min}, for at most {SEGMENTS_MAX} segments"));
-            length_min
-        }
-        Some(length) => length,
-        None => {
-            // A segment must be long enough to be worth its overhead, and to meet a bitrate if there is one.
-            let by_cost = SEGMENT_NS_MIN / frame_ns(video, &outline.source, &outline.output);
-            let has_rate = video.args.bitrate.is_some() || video.args.maxrate.is_some();
-            let by_rate = if has_rate { frames * BITRATE_SEGMENT_US_MIN / outline.duration_us } else { 0 };
-            let unit = u64::from(video.codec.segment_unit());
-            length_min.max(by_cost).max(by_rate).max(unit).next_multiple_of(keyint.unwrap_or(unit))
-        }
-    };
-    let segments = index.segments(length as usize, video.cell_frames.is_some());
-    let longest = segments.iter().copied().max().map_or(0, u64::from);
-    if index.access == Access::Sequential && frames > length {
-        findings.warn(format!(
-            "the video was encoded on one agent, because ffmpeg cannot seek exactly in this `{}` file; remux it to \
-            MP4 or Matroska to encode it in parallel",
-            outline.demuxer
-        ));
-    } else if longest > 2 * length && longest > frames / 2 {
-        findings.warn(format!(
-            "most of the video was encoded on one agent, because the source has few keyframes; `video.cell_frames={length}` \
-            splits it anyway, at the cost of more decoding"
-        ));
-    }
-    segments
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use forge_spec::faults::Faults;
-    use serde_json::{Value, json};
-
-    /// Cuts two hours of 1080p whose source has a keyframe every `gop` frames. Returns the segments and the warnings.
-    fn cut(fps: u64, gop: u64, video: Value) -> (Vec<u32>, Vec<String>) {
-        let frames = 7200 * fps;
-        let spec = Spec::read(&json!({"input": Digest::of(b""), "video": video}), &mut Faults::default());
-        let packet =
-            |frame: u64| Packet { pts: Some(frame as i64), is_key: frame.is_multiple_of(gop), ..Packet::default() };
-        let index = Index::new(&Vec::from_iter((0..frames).map(packet)), &Stream::default(), "mov");
-        let format = FrameFormat { width: 1920, height: 1080, pix_fmt: Word::or_unknown("yuv420p") };
-        let outline = Outline {
-            agent_class: String::new(),
-            demuxer: Word::or_unknown("mov"),
-            origin_us: 0,
-            timescale: 1,
-            source: format.clone(),
-            output: format,
-            duration_us: 7_200_000_000,
-            last_frame_us: None,
-            packet_count: frames,
-            segments: Vec::new(),
-            segment_us: Vec::new(),
-            preroll_frames: 0,
-            tracks: Vec::new(),
-            warnings: Vec::new(),
-        };
-        let spec = spec.expect("a valid spec");
-        let mut findings = Findings::new(&spec);
-        let segments = segments(&spec, &outline, &index, frames, &mut findings);
-        (segments, findings.into_warnings())
-    }
-
-    #[test]
-    fn two_hours_are_cut_at_multiples_of_the_keyframe_interval() {
-        assert_eq!(cut(24, 250, json!({"args": {"keyint": 48}})), (vec![288; 600], Vec::new()));
-        assert_eq!(cut(60, 250, json!({"args": {"keyint": 120}})), (vec![480; 900], Vec::new()));
-        let (segments, warnings) = cut(24, 250, json!({"args": {"keyint": 48}, "cell_frames": 48}));
-        assert_eq!(segments, [192; 900]);
-        assert!(warnings[0].contains("raised to 192"), "{warnings:?}");
-    }
-
-    #[test]
-    fn a_source_with_too_few_keyframes_to_split_is_reported() {
-        let (segments, warnings) = cut(24, u64::MAX, json!({}));
-        assert!(segments.len() == 9 && warnings[0].contains("`video.cell_frames=250`"), "{segments:?} {warnings:?}");
-        assert_eq!(cut(24, u64::MAX, json!({"cell_frames": 250})).1, [""; 0]);
-    }
 }
