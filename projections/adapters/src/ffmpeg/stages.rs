@@ -41,8 +41,8 @@ pub enum Stage {
     Analyse { summary: Summary, segments: Vec<Segment>, group_len: u32 },
     /// One shard joins the segments and adds all other tracks.
     Mux { summary: Summary, files: Vec<SegmentFile> },
-    /// One shard that does nothing, and ends a job whose first stage has transcoded a [`Clip`]. A stage has to be marked
-    /// as the last before it runs, and the hub does not know by then whether the source is a clip.
+    /// One shard that does nothing, and ends a job whose first stage has transcoded a [`Clip`]. A stage has to be
+    /// marked as the last before it runs, and the hub does not know by then whether the source is a clip.
     Finish { summary: Summary },
 }
 

@@ -170,8 +170,8 @@ pub fn check_blobs(container: Container, stage: &Stage, result: &[u8], blobs: &d
     Ok(0)
 }
 
-/// Checks that a file has its stated size, and holds `frame_count` frames of this `format`. Returns the bit of the first
-/// check that failed, or 0.
+/// Checks that a file has its stated size, and holds `frame_count` frames of this `format`. Returns the bit of the
+/// first check that failed, or 0.
 fn check_file(
     file: BlobRef,
     container: Container,

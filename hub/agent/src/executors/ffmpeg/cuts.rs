@@ -71,8 +71,8 @@ pub fn segments(
         ));
     } else if longest > 2 * length && longest > frames / 2 {
         findings.warn(format!(
-            "most of the video was encoded on one agent, because the source has few keyframes; `video.cell_frames={length}` \
-            splits it anyway, at the cost of more decoding"
+            "most of the video was encoded on one agent, because the source has few keyframes; \
+            `video.cell_frames={length}` splits it anyway, at the cost of more decoding"
         ));
     }
     segments

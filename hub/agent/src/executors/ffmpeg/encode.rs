@@ -399,7 +399,8 @@ impl<'a> Encoder<'a> {
         let timescale = self.outline.timescale;
         let start_us = rescale(self.output_time(frames.start), (1, timescale), MICROSECONDS);
         format!(
-            "-copyts -max_error_rate 1 {} -map 0:{} -map_metadata -1 -map_chapters -1 -output_ts_offset {} {} {options} {}",
+            "-copyts -max_error_rate 1 {} -map 0:{} -map_metadata -1 -map_chapters -1 -output_ts_offset {} {} \
+            {options} {}",
             self.input(seek_us),
             self.stream(),
             seconds(-start_us),

@@ -169,8 +169,8 @@ impl Stream {
 
 impl Media {
     /// Runs ffprobe on a file in the scratch directory, which one of the listed `demuxers` must recognize. ffprobe
-    /// describes the streams, and lists and decodes the first `packets_max` packets. The inner error means that it could
-    /// not read the file.
+    /// describes the streams, and lists and decodes the first `packets_max` packets. The inner error means that it
+    /// could not read the file.
     ///
     /// # Errors
     /// See [`tool::ffmpeg`].
