@@ -80,6 +80,11 @@ const SEGMENT_NS_MIN: u64 = 4_000_000_000;
 /// A video that would have fewer segments than this gets shorter ones. More would gain little, because probing and
 /// joining take about as long as encoding a twentieth of the video.
 const SEGMENTS_WANTED: u64 = 20;
+/// Maximum number of segments that one run of ffmpeg encodes, and the most memory that their encoders may need together.
+const BATCH_LEN_MAX: u64 = 3;
+const BATCH_MEMORY_BYTES_MAX: u64 = 1024 * MIB;
+/// A segment that takes longer than this to encode gains too little from sharing a run of ffmpeg.
+const BATCHED_SEGMENT_NS_MAX: u64 = 10_000_000_000;
 
 /// Returns the encoding time per pixel. Rough figures for one CPU; they vary several-fold with the content.
 fn pixel_ns(video: &Video) -> u64 {
@@ -114,6 +119,16 @@ pub fn segment_frames(video: &Video, frame_ns: u64, frames: u64) -> u64 {
         None if length < unit => length,
         None => length.next_multiple_of(unit),
     }
+}
+
+/// Returns how many of a shard's segments, which have `frames` frames on average, one run of ffmpeg encodes.
+pub fn batch_len(video: &Video, source: &FrameFormat, output: &FrameFormat, frames: u64) -> u64 {
+    let is_quick = frame_ns(video, source, output).saturating_mul(frames) <= BATCHED_SEGMENT_NS_MAX;
+    // Like a clip, a batch needs one pass and one output frame per source frame, and SVT-AV1 may hang if it fails.
+    if !is_quick || video.args.two_pass || video.frames_per_frame() != 1 || video.codec == VideoCodec::SvtAv1 {
+        return 1;
+    }
+    (BATCH_MEMORY_BYTES_MAX / (encoder_frames(video) * bytes_of(output))).clamp(1, BATCH_LEN_MAX)
 }
 
 /// Returns the format that the output's frames will roughly have. Cropping, rotation and a change of the pixel format
@@ -362,13 +377,14 @@ pub fn resources(video: &Video, stage: &Stage) -> Resources {
                 table_bytes.min(2048 * MIB) + 16 * output_frame_bytes + 2 * remuxed_bytes(source),
             )
         }
-        Stage::Encode { summary, segments, .. } | Stage::Analyse { summary, segments, .. } => {
-            let frame_memory = DECODER_FRAMES * bytes_of(&summary.source)
-                + filter_bytes(video, (summary.source.width, summary.source.height))
+        Stage::Encode { summary, segments, group_len } | Stage::Analyse { summary, segments, group_len } => {
+            let encoder_count = summary.batch_len(video).min(u64::from(*group_len));
+            let encoder_memory = filter_bytes(video, (summary.source.width, summary.source.height))
                 + encoder_frames(video) * bytes_of(&summary.output);
+            let frame_memory = DECODER_FRAMES * bytes_of(&summary.source) + encoder_count * encoder_memory;
             let table_bytes = PACKET_BYTES * summary.packet_count + FRAME_ENTRY_BYTES * summary.frame_count;
             let longest = segments.iter().map(|segment| segment.frame_count).max().unwrap_or(0);
-            (frame_memory + table_bytes, 2 * segment_bytes(video, summary, longest))
+            (frame_memory + table_bytes, (encoder_count + 1) * segment_bytes(video, summary, longest))
         }
         Stage::Mux { summary, files } => {
             let inputs = (summary.track_count + 1) * (INPUT_BYTES + PACKET_BYTES * summary.packet_count);

@@ -27,6 +27,8 @@ use forge_spec::results::format::{counted, grouped};
 /// Maximum number of video segments that one shard encodes. Each segment adds up to 80 bytes to the shard's result,
 /// which is written to the log.
 const GROUP_LEN_MAX: u64 = 24;
+/// By default, segments share a shard only if that leaves this many shards for each CPU.
+const SHARDS_PER_CPU_MIN: u64 = 3;
 /// To estimate the size of a very large output, a sample of the video's segments is encoded first. The sample has one
 /// segment in this many, but at least [`SAMPLE_LEN_MIN`] segments.
 const SAMPLE_STEP: usize = 16;
@@ -68,8 +70,10 @@ pub fn plan(past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Resu
     if encoded.is_empty() && needs_sample(&spec, &outline) {
         segments = sample(&segments);
     }
-    // Encoding one segment takes seconds, which is long enough for a shard, so the default is one per shard.
-    let group_len = hints.shard_cells.unwrap_or(1).clamp(1, GROUP_LEN_MAX);
+    // One segment per shard spreads the work best. If there are many more segments than CPUs, a shard gets as many as
+    // one run of ffmpeg encodes, which saves CPU time. The output is the same either way.
+    let spare_len = (segments.len() as u64).checked_div(SHARDS_PER_CPU_MIN * u64::from(hints.cpus)).unwrap_or(1);
+    let group_len = hints.shard_cells.unwrap_or(spare_len.min(summary.batch_len(&spec.video))).clamp(1, GROUP_LEN_MAX);
     let shard_count = (segments.len() as u64).div_ceil(group_len);
     // With two passes, an analysis stage comes first, and its trial sizes divide the bitrate among the segments.
     if spec.video.args.two_pass

@@ -1,8 +1,10 @@
 //! Plans, payloads and results for each stage.
 
 use super::codec::Word;
+use super::estimates;
 use super::outline::{FRAMES_MAX, FrameFormat};
 use super::source_size::SourceSize;
+use super::spec::Video;
 use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::{Digest, ShardIndex};
@@ -103,6 +105,13 @@ pub struct Summary {
     pub audio_ns: u64,
     pub audio_codecs: Vec<Word>,
     pub subtitle_codecs: Vec<Word>,
+}
+
+impl Summary {
+    /// Returns how many of a shard's segments one run of ffmpeg encodes.
+    pub fn batch_len(&self, video: &Video) -> u64 {
+        estimates::batch_len(video, &self.source, &self.output, self.frame_count / self.segment_count)
+    }
 }
 
 /// The payload of an `ffmpeg` shard.

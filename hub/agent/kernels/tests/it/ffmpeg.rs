@@ -166,6 +166,18 @@ fn the_largest_shard_has_a_small_result() {
 }
 
 #[test]
+fn short_segments_share_a_shard_only_on_a_small_fleet() {
+    let format = FrameFormat { width: 1280, height: 720, pix_fmt: Word::or_unknown("yuv420p") };
+    let minute = Outline { source: format.clone(), output: format, segments: vec![90; 20], ..outline(Vec::new()) };
+    for (cpus, shard_count) in [(0, 20), (2, 7), (3, 10), (1024, 20)] {
+        let mut job = Job::new(json!({}));
+        job.hints.cpus = cpus;
+        job.probe(&minute);
+        assert_eq!(job.plan().expect("a plan").shard_count, shard_count, "{cpus} CPUs");
+    }
+}
+
+#[test]
 fn an_output_that_is_known_to_be_too_large_fails_before_encoding() {
     let bitrate = json!({"video": {"args": {"bitrate": 60_000_000}}});
     for (spec, tracks) in [(json!({}), vec![audio(AudioCodec::PcmS24); 3]), (bitrate, Vec::new())] {

@@ -2,7 +2,7 @@
 
 use super::ffprobe::{Media, SHOW_PACKETS, Stream, timestamp};
 use super::timestamps::{MICROSECONDS, hash, rescale};
-use super::tool::{self, INPUT, PACKET_LIST};
+use super::tool::{self, INPUT};
 use crate::attempt::AgentHost;
 use crate::runner::{STDOUT, Scratch};
 use forge_adapters::ffmpeg::outline::FRAMES_MAX;
@@ -162,16 +162,16 @@ pub struct Written {
 }
 
 impl Written {
-    /// Reads the packets that ffmpeg has listed in [`PACKET_LIST`].
+    /// Reads the packets that ffmpeg has listed while it wrote `file`; see [`tool::listed_output`].
     ///
     /// These are the packets that the muxer was given. Whether the container has preserved them is checked once for all
     /// segments, on the joined output.
     ///
     /// # Errors
     /// Fails if the list cannot be opened.
-    pub fn read(scratch: &Scratch) -> Result<Written, Stop> {
+    pub fn read(file: &str, scratch: &Scratch) -> Result<Written, Stop> {
         let mut written = Written::default();
-        for line in tool::lines(PACKET_LIST, scratch)? {
+        for line in tool::lines(&tool::packet_list(file), scratch)? {
             match line.split(',').map(str::trim).collect::<Vec<_>>()[..] {
                 ["#extradata 0", _size, headers] => written.headers_hash = hash(headers.as_bytes()),
                 ["0", _dts, pts, _duration, size, ..] => {

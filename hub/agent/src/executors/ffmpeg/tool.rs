@@ -66,8 +66,6 @@ pub const OUTPUT_DEMUXERS: &str = "mov,matroska";
 
 /// File name of the source in the scratch directory.
 pub const INPUT: &str = "in";
-/// The scratch file in which [`listed_output`] lists packets, in ffmpeg's `framehash` format.
-pub const PACKET_LIST: &str = "packets";
 
 /// Returns whether files in this demuxer's format are self-contained. It is `false` for formats that can refer to other
 /// files or URLs, such as playlists.
@@ -100,15 +98,20 @@ pub fn output(file: &str, container: Container, timescale: u32) -> String {
     format!("{} {file}", Vec::from_iter(options).join(" "))
 }
 
-/// Like [`output`], but ffmpeg also lists the packets that it writes in [`PACKET_LIST`]. The encoder must be told to
+/// Like [`output`], but ffmpeg also lists the packets that it writes in [`packet_list`]. The encoder must be told to
 /// write global headers, because ffmpeg cannot see through its `tee` muxer that the container needs them.
 pub fn listed_output(file: &str, container: Container, timescale: u32) -> String {
     let options = muxer_options(container, timescale).into_iter().map(|(name, value)| format!("{name}={value}"));
     let options = Vec::from_iter(options).join(":");
+    let list = packet_list(file);
     // Without `onfail=abort`, ffmpeg succeeds if it can write one of the two files.
-    format!(
-        "-fflags +bitexact -f tee [onfail=abort:{options}]{file}|[onfail=abort:f=framehash:hash=murmur3]{PACKET_LIST}"
-    )
+    format!("-fflags +bitexact -f tee [onfail=abort:{options}]{file}|[onfail=abort:f=framehash:hash=murmur3]{list}")
+}
+
+/// Returns the name of the scratch file in which [`listed_output`] lists the packets of `file`, in ffmpeg's `framehash`
+/// format.
+pub fn packet_list(file: &str) -> String {
+    format!("{file}.packets")
 }
 
 /// Uploads a scratch file.

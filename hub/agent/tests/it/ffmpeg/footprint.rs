@@ -68,6 +68,16 @@ impl Host for Watcher<'_> {
 
 /// Runs a job with one segment per shard. Returns its document or failure, and the footprint of each shard.
 fn watch(source: &[u8], spec: Value, memory_bytes: Option<u64>) -> (Result<Vec<u8>, FailureCode>, Vec<Footprint>) {
+    watch_grouped(source, spec, memory_bytes, 1)
+}
+
+/// Like [`watch`], with `group_len` segments per shard.
+fn watch_grouped(
+    source: &[u8],
+    spec: Value,
+    memory_bytes: Option<u64>,
+    group_len: u64,
+) -> (Result<Vec<u8>, FailureCode>, Vec<Footprint>) {
     let blobs = MemoryBlobs::default();
     let footprints = RefCell::new(Vec::new());
     let source = blobs.keep(source);
@@ -89,7 +99,7 @@ fn watch(source: &[u8], spec: Value, memory_bytes: Option<u64>) -> (Result<Vec<u
         footprints.borrow_mut().push(Footprint { reserved, source_bytes_read, permille, program_starts });
         result
     };
-    let ended = TestJob { run: &run, ..bench(&blobs, source, spec, &[]) }.job(Some(1), false);
+    let ended = TestJob { run: &run, ..bench(&blobs, source, spec, &[]) }.job(Some(group_len), false);
     (ended.map_err(|(code, _)| code), footprints.into_inner())
 }
 
@@ -120,6 +130,17 @@ fn a_clip_starts_three_programs_and_a_segment_one() {
     let source = dir.read("source.mp4");
     assert_eq!(program_starts(&source, json!({})), [3, 0]);
     assert_eq!(program_starts(&source, json!({"video": {"cell_frames": 15}})), [4, 1, 1, 2]);
+}
+
+#[test]
+fn segments_that_share_a_run_of_ffmpeg_have_the_same_bytes() {
+    let Some(dir) = MediaDir::open() else { return };
+    dir.ffmpeg("-f lavfi -i testsrc2=s=96x64:r=30:d=3 -preset veryfast -g 24 source.mp4");
+    let source = dir.read("source.mp4");
+    let spec = json!({"video": {"cell_frames": 15}});
+    let (together, shards) = watch_grouped(&source, spec.clone(), None, 3);
+    assert_eq!(Vec::from_iter(shards.iter().map(|shard| shard.program_starts)), [4, 1, 1, 2], "{together:?}");
+    assert_eq!(together, watch(&source, spec, None).0);
 }
 
 #[test]

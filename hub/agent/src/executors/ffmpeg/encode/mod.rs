@@ -3,19 +3,22 @@
 //! A segment is a span of time, and ffmpeg's `trim` filter gives each decoded frame to exactly one. A seek that skips
 //! frames shows as a difference between the segment's timestamps and the index.
 
+mod arguments;
+mod batch;
+
 use super::index::{Access, Index};
-use super::mux::VideoInput;
 use super::packets::Written;
 use super::rate::Rate;
-use super::timestamps::{MICROSECONDS, hash_times, rescale, seconds};
+use super::timestamps::{MICROSECONDS, hash_times, rescale};
 use super::tool::{self, CORRUPT_FRAME, DECODING_ERRORS, INPUT, Meter, ToolError};
 use super::video::Properties;
 use crate::attempt::AgentHost;
 use crate::runner::Scratch;
 use forge_adapters::ffmpeg::codec::VideoCodec;
-use forge_adapters::ffmpeg::outline::{Outline, Role};
+use forge_adapters::ffmpeg::estimates::batch_len;
+use forge_adapters::ffmpeg::outline::Outline;
 use forge_adapters::ffmpeg::rate_control::{TRIAL_CRF_PERCENTS, TrialSizes, bytes_at};
-use forge_adapters::ffmpeg::spec::{Deinterlace, Spec};
+use forge_adapters::ffmpeg::spec::Spec;
 use forge_adapters::ffmpeg::stages::{EncodedSegment, INDEX_BYTES_MAX, ProbeResult, Segment, SegmentFile};
 use forge_event::{Digest, FailureCode};
 use forge_kernels::host::Stop;
@@ -57,12 +60,19 @@ pub fn run(
     host: &mut dyn AgentHost,
 ) -> Result<Vec<u8>, Stop> {
     let rate = Rate::of(&spec.video, outline);
-    each_segment(spec, outline, probed, segments, host, |encoder, work, host| {
-        let attempt = match work.segment.bitrate.zip(bitrate_max) {
-            Some((bitrate, ceiling)) => encoder.encode_to_size(work, rate.up_to(ceiling), bitrate, host)?,
-            None => encoder.encode(work, rate, host)?,
-        };
-        encoder.upload(work, attempt, host)
+    each_batch(spec, outline, probed, segments, host, |encoder, works, host| {
+        if let Some(encoded) = batch::encode(encoder, works, rate, host)? {
+            return Ok(encoded);
+        }
+        let mut encoded = Vec::new();
+        for work in works {
+            let attempt = match work.segment.bitrate.zip(bitrate_max) {
+                Some((bitrate, ceiling)) => encoder.encode_to_size(work, rate.up_to(ceiling), bitrate, host)?,
+                None => encoder.encode(work, rate, host)?,
+            };
+            encoded.push(encoder.upload(work, attempt, host)?);
+        }
+        Ok(encoded)
     })
 }
 
@@ -78,12 +88,14 @@ pub fn analyse(
     segments: &[Segment],
     host: &mut dyn AgentHost,
 ) -> Result<Vec<u8>, Stop> {
-    each_segment(spec, outline, probed, segments, host, |encoder, work, host| {
-        let mut sizes = TrialSizes::default();
-        for (size, percent) in sizes.iter_mut().zip(TRIAL_CRF_PERCENTS) {
-            *size = encoder.encode(work, Rate::for_analysis(spec.video.codec, percent), host)?.written.bytes;
+    each_batch(spec, outline, probed, segments, host, |encoder, works, host| {
+        let mut trials = vec![TrialSizes::default(); works.len()];
+        for (sizes, work) in trials.iter_mut().zip(works) {
+            for (size, percent) in sizes.iter_mut().zip(TRIAL_CRF_PERCENTS) {
+                *size = encoder.encode(work, Rate::for_analysis(spec.video.codec, percent), host)?.written.bytes;
+            }
         }
-        Ok(sizes)
+        Ok(trials)
     })
 }
 
@@ -97,14 +109,14 @@ struct Work<'a> {
     scratch: &'a Scratch,
 }
 
-/// Calls `process` for each of a shard's segments, and returns the encoded list of its results.
-fn each_segment<T: Serialize>(
+/// Calls `process` for each [`batch`] of a shard's segments, and returns the encoded list of the segments' results.
+fn each_batch<T: Serialize>(
     spec: &Spec,
     outline: &Outline,
     probed: &ProbeResult,
     segments: &[Segment],
     host: &mut dyn AgentHost,
-    process: impl Fn(&Encoder<'_>, &Work<'_>, &mut dyn AgentHost) -> Result<T, Stop>,
+    process: impl Fn(&Encoder<'_>, &[Work<'_>], &mut dyn AgentHost) -> Result<Vec<T>, Stop>,
 ) -> Result<Vec<u8>, Stop> {
     let source: Option<SourceVideo> = encoding::decode(&host.blobs().whole(&probed.index, INDEX_BYTES_MAX)?);
     let source = source.filter(|source| source.index.is_valid()).ok_or(Stop::BadPayload)?;
@@ -115,7 +127,7 @@ fn each_segment<T: Serialize>(
     }
     let scratch = Scratch::for_shard(host)?;
     let input = probed.remuxed.unwrap_or(spec.input);
-    let mut results = Vec::new();
+    let mut works = Vec::new();
     let count = segments.len() as u64;
     for (done, segment) in (0..).zip(segments) {
         let first = outline.segments[..segment.position].iter().sum::<u32>() as usize;
@@ -123,7 +135,12 @@ fn each_segment<T: Serialize>(
         let output_frames = frames.len() as u64 * u64::from(spec.video.frames_per_frame());
         // The segments have equal shares of the first 950 permille of the shard's progress.
         let meter = Meter::frames(output_frames, 950 * done / count..950 * (done + 1) / count);
-        results.push(process(&encoder, &Work { segment: *segment, frames, input, meter, scratch: &scratch }, host)?);
+        works.push(Work { segment: *segment, frames, input, meter, scratch: &scratch });
+    }
+    let mean_frames = outline.frame_count() / outline.segments.len() as u64;
+    let mut results: Vec<T> = Vec::new();
+    for chunk in works.chunks(batch_len(&spec.video, &outline.source, &outline.output, mean_frames) as usize) {
+        results.extend(process(&encoder, chunk, host)?);
     }
     Ok(encoding::encode(&results))
 }
@@ -135,6 +152,14 @@ pub struct Encoder<'a> {
     source: &'a SourceVideo,
     /// The source time of each frame.
     times: Vec<i64>,
+}
+
+/// The part of the source that has been downloaded for some frames.
+struct Download {
+    /// The source time at which decoding should start, or `None` for the start of the file.
+    seek_us: Option<i64>,
+    /// Whether only some byte ranges of the file are present.
+    is_partial: bool,
 }
 
 /// The result of one run of ffmpeg on a segment of the video.
@@ -227,6 +252,25 @@ impl<'a> Encoder<'a> {
         Ok(attempt)
     }
 
+    /// Makes as much of the source available in [`INPUT`] as ffmpeg should need for `frames`.
+    fn download(
+        &self,
+        frames: &Range<usize>,
+        input: &Digest,
+        scratch: &Scratch,
+        host: &mut dyn AgentHost,
+    ) -> Result<Download, Stop> {
+        let index = &self.source.index;
+        let from_time = index.decode_from(&self.times, self.first_filtered(frames));
+        let last_time = self.times[frames.end.min(self.times.len() - 1)];
+        let ranges = index.byte_ranges(from_time, last_time, host.blobs().bytes(input)?);
+        match &ranges {
+            Some(ranges) => scratch.add_blob_ranges(INPUT, input, ranges, host)?,
+            None => scratch.add_blob(INPUT, input, host)?,
+        }
+        Ok(Download { seek_us: index.seek_us(from_time), is_partial: ranges.is_some() })
+    }
+
     /// Encodes one segment into [`SEGMENT`].
     ///
     /// The first attempt downloads and decodes as little of the source as possible. If frames are missing from its
@@ -235,23 +279,16 @@ impl<'a> Encoder<'a> {
     fn encode(&self, work: &Work<'_>, rate: Rate<'_>, host: &mut dyn AgentHost) -> Result<Attempt, Stop> {
         let Work { frames, input, scratch, .. } = work;
         let index = &self.source.index;
-        let from_time = index.decode_from(&self.times, self.first_filtered(frames));
-        let last_time = self.times[frames.end.min(self.times.len() - 1)];
-        let seek_us = index.seek_us(from_time);
-        let ranges = index.byte_ranges(from_time, last_time, host.blobs().bytes(input)?);
-        match &ranges {
-            Some(ranges) => scratch.add_blob_ranges(INPUT, input, ranges, host)?,
-            None => scratch.add_blob(INPUT, input, host)?,
-        }
+        let Download { seek_us, is_partial } = self.download(frames, input, scratch, host)?;
         let first_attempt = self.attempt(work, seek_us, rate, host);
         let needs_retry = match &first_attempt {
             // If only some byte ranges were downloaded, ffmpeg may have failed because it read outside them. Retry with
             // the whole file before blaming the source.
-            Err(Stop::Failed { .. }) => ranges.is_some(),
+            Err(Stop::Failed { .. }) => is_partial,
             Err(_) => false,
             // Likewise, a partial download may explain damage, and either that or the seek may explain missing frames.
-            Ok(attempt) if attempt.missing.is_empty() => attempt.is_damaged && ranges.is_some(),
-            Ok(_) => ranges.is_some() || seek_us.is_some(),
+            Ok(attempt) if attempt.missing.is_empty() => attempt.is_damaged && is_partial,
+            Ok(_) => is_partial || seek_us.is_some(),
         };
         if !needs_retry {
             return first_attempt;
@@ -320,7 +357,7 @@ impl<'a> Encoder<'a> {
         let mut attempt = Attempt { is_damaged, seek_us, ..Attempt::default() };
         if !tool::is_logged(&["Output file is empty", "Cannot determine format of input"], scratch)? {
             ended.map_err(|error| error.into_stop(FailureCode::EncodeFailed))?;
-            attempt.written = Written::read(scratch)?;
+            attempt.written = Written::read(SEGMENT, scratch)?;
         }
         let times = &mut attempt.written.times;
         let offset = self.output_time(frames.start);
@@ -361,106 +398,5 @@ impl<'a> Encoder<'a> {
         let options = format!("-v {verbosity} -frames:v 2");
         let command = self.command(&(0..self.times.len()), None, Rate::of(video, self.outline), &options, host);
         tool::ffmpeg(&command, scratch, Meter::NONE, host)
-    }
-
-    /// Returns the first frame that a segment's filters need. The deinterlacer looks at a frame's neighbours.
-    fn first_filtered(&self, frames: &Range<usize>) -> usize {
-        frames.start.saturating_sub(if self.spec.video.deinterlace == Deinterlace::Off { 0 } else { 2 })
-    }
-
-    /// Returns the arguments with which ffmpeg encodes the whole video as the stream at `position` in the job's output.
-    pub fn whole_video(&self, position: usize, host: &dyn AgentHost) -> VideoInput {
-        let encoding = self.encoding(&(0..self.times.len()), Rate::of(&self.spec.video, self.outline), host);
-        let words: Vec<&str> = encoding.split_whitespace().collect();
-        let mut stream = format!("-map 0:{}", self.stream());
-        // Apply each option to this stream only, so that it affects neither the audio nor any copied video.
-        for (name, value) in words.iter().step_by(2).zip(words.iter().skip(1).step_by(2)) {
-            let name = name.trim_end_matches(":v");
-            stream += &format!(" {name}:{position} {value}");
-        }
-        // x264 reports an exceeded level only as a warning, as ffmpeg does a corrupt frame.
-        VideoInput { verbosity: "warning", input: self.input(None), stream }
-    }
-
-    /// Returns the index of the video among the source's streams.
-    fn stream(&self) -> u16 {
-        self.outline.tracks.iter().find(|track| matches!(track.role, Role::Video(_))).map_or(0, |track| track.stream)
-    }
-
-    /// Returns the arguments with which ffmpeg encodes `frames` into the segment file.
-    fn command(
-        &self,
-        frames: &Range<usize>,
-        seek_us: Option<i64>,
-        rate: Rate<'_>,
-        options: &str,
-        host: &dyn AgentHost,
-    ) -> String {
-        let timescale = self.outline.timescale;
-        let start_us = rescale(self.output_time(frames.start), (1, timescale), MICROSECONDS);
-        format!(
-            "-copyts -max_error_rate 1 {} -map 0:{} -map_metadata -1 -map_chapters -1 -output_ts_offset {} {} \
-            {options} {}",
-            self.input(seek_us),
-            self.stream(),
-            seconds(-start_us),
-            self.encoding(frames, rate, host),
-            tool::listed_output(SEGMENT, self.spec.container, timescale),
-        )
-    }
-
-    /// Returns the arguments with which ffmpeg opens the source, and starts to decode it at `seek_us`.
-    fn input(&self, seek_us: Option<i64>) -> String {
-        let seek =
-            seek_us.map_or(String::new(), |us| format!("-noaccurate_seek -seek_timestamp 1 -ss {}", seconds(us)));
-        let stream = self.stream();
-        let decoder =
-            self.source.properties.decoder.as_ref().map_or(String::new(), |name| format!("-c:{stream} {name}"));
-        let source = tool::input(INPUT, self.outline.demuxer.as_str());
-        format!("-itsoffset {} {seek} {decoder} {source}", seconds(-self.outline.origin_us))
-    }
-
-    /// Returns the options with which ffmpeg filters and encodes `frames`. Each is a name and one value.
-    fn encoding(&self, frames: &Range<usize>, rate: Rate<'_>, host: &dyn AgentHost) -> String {
-        let timescale = self.outline.timescale;
-        let spec = self.spec;
-        let SourceVideo { index, properties, .. } = self.source;
-        // Builds the filter that keeps only `frames`. It has no lower bound at the start of the video and no upper
-        // bound at its end, so that no frame falls outside all segments.
-        let trim = |frames: Range<usize>, time_factor: i64| {
-            let bound = |name, frame| format!("{name}={}", self.filter_time(frame).saturating_mul(time_factor));
-            let mut bounds = Vec::new();
-            if frames.start > 0 {
-                bounds.push(bound("start_pts", frames.start));
-            }
-            if frames.end < self.times.len() {
-                bounds.push(bound("end_pts", frames.end));
-            }
-            if bounds.is_empty() { "null".into() } else { format!("trim={}", bounds.join(":")) }
-        };
-        let mut chain = match spec.video.deinterlace {
-            Deinterlace::Off => vec![trim(frames.clone(), 1), properties.conform()],
-            mode => {
-                let mode = if mode == Deinterlace::Frame { "frame" } else { "field" };
-                let (num, den) = index.time_base;
-
-                // The deinterlacer needs the neighbouring frames, so the exact trim comes after it. By then a tick is
-                // half as long, hence the factor of 2.
-                let deinterlace = format!("bwdif=mode=send_{mode},settb={num}/{}", 2 * u64::from(den));
-                let with_neighbours = trim(self.first_filtered(frames)..self.times.len(), 1);
-                vec![with_neighbours, properties.conform(), deinterlace, trim(frames.clone(), 2)]
-            }
-        };
-        chain.extend(properties.filters(spec));
-        let span = self.output_time(frames.end - 1) - self.output_time(frames.start);
-        let steps = (frames.len() as i64 - 1).max(1) * i64::from(spec.video.frames_per_frame());
-        let ticks_per_frame = span / steps;
-        let duration = rate.frame_duration(ticks_per_frame, &crate::executors::policy_of(host)).unwrap_or_default();
-        // `vfr` passes timestamps through, except that it moves a frame off the timestamp of the previous one.
-        format!(
-            "-filter:v {},settb=1/{timescale} -fps_mode vfr -enc_time_base 1:{timescale} {} {duration}",
-            chain.join(","),
-            properties.encoder(spec, rate),
-        )
     }
 }
