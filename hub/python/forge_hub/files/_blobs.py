@@ -7,6 +7,7 @@ Every upload belongs to the jobs that use it, and is deleted with the last of th
 from __future__ import annotations
 
 import io
+import mmap
 import os
 import threading
 from collections import deque
@@ -290,10 +291,14 @@ def _try_get(transport: Transport, path: str, file: BinaryIO) -> str:
     while present := file.read(CHUNK_BYTES):
         hasher.update(present)
 
-    def write(chunk: bytes) -> None:
+    def write(chunk: Buffer) -> None:
         file.write(chunk)
         hasher.update(chunk)
         bar.show(file.tell(), max(size, file.tell()))
+
+    def write_piece(download: Future[mmap.mmap]) -> None:
+        with download.result() as piece, memoryview(piece)[: piece.tell()] as received:
+            write(received)
 
     with Bar("Downloading", unit="B") as bar, Threads() as threads:
         size = _receive(transport, path, file.tell(), file.tell() + PIECE_BYTES_MIN, write)
@@ -301,17 +306,28 @@ def _try_get(transport: Transport, path: str, file: BinaryIO) -> str:
             _receive(transport, path, file.tell(), size, write)
         else:
             step = min(max(size // DOWNLOAD_CONNECTIONS_MAX, PIECE_BYTES_MIN), PIECE_BYTES_MAX)
-            pieces: deque[Future[bytes]] = deque()
+            pieces: deque[Future[mmap.mmap]] = deque()
             for start in range(file.tell(), size, step):
                 if len(pieces) == DOWNLOAD_CONNECTIONS_MAX:
-                    write(pieces.popleft().result())
-                pieces.append(threads.start(read_range, transport, path, start, start + step))
+                    write_piece(pieces.popleft())
+                pieces.append(threads.start(_read_piece, transport, path, start, start + step))
             while pieces:
-                write(pieces.popleft().result())
+                write_piece(pieces.popleft())
     return f"blake3:{hasher.hexdigest()}"
 
 
-def _receive(transport: Transport, path: str, at: int, end: int, write: Callable[[bytes], None]) -> int:
+def _read_piece(transport: Transport, path: str, start: int, end: int) -> mmap.mmap:
+    """Download a part of a file into a memory map, whose position is then the end of the data.
+
+    Closing a map returns its memory to the system. `malloc` would keep the freed pieces for each thread, which nearly
+    doubles the peak of a download into memory.
+    """
+    piece = mmap.mmap(-1, end - start, flags=mmap.MAP_PRIVATE)
+    _receive(transport, path, start, end, piece.write)
+    return piece
+
+
+def _receive(transport: Transport, path: str, at: int, end: int, write: Callable[[bytes], object]) -> int:
     """Pass a range of a file to `write`. Return the size of the file, or `_END` if that is not known."""
     size = _END
 
