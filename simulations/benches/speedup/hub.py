@@ -18,7 +18,7 @@ import numpy as np
 
 from . import traffic
 from .case import Row
-from .processes import PORT, Usage, has_exited, run, usage, words
+from .processes import PORT, Usage, has_exited, run, usage, warm_memory, words
 
 #: The name under which agents offer the current folder.
 VOLUME = "data"
@@ -55,6 +55,7 @@ class Hub:
 
     def measure(self, line: str, sample_interval_s: float = 0.2) -> Cost:
         """Runs a command that must succeed."""
+        warm_memory()
         hub_before = usage(self.pid)
         agents_before = self._agents_usage()
         received_before, sent_before = self._traffic()

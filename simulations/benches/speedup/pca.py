@@ -39,7 +39,8 @@ def case(steps: int, grid: tuple[int, int], members: int = 1, zlib_level: int = 
     field = Field([f"{member}.nc" for member in range(members)], steps, grid)
     _write(field, zlib_level)
     spec = "climate_pca members=" + ",".join(f"@{name}" for name in field.files)
-    return Case(spec, _peers(field, "f8"), _eigenvalues, tolerance=1e-4, float32_peers=_peers(field, "f4"))
+    # The tolerance is that of scikit-learn, which stops after a fixed number of iterations.
+    return Case(spec, _peers(field, "f8"), _eigenvalues, tolerance=1e-3, float32_peers=_peers(field, "f4"))
 
 
 def _write(field: Field, zlib_level: int) -> None:

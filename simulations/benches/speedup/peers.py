@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from .case import Peer
-from .processes import usage
+from .processes import usage, warm_memory
 
 
 def time_all(peers: dict[str, Peer], expected: Any, tolerance: float) -> dict[str, dict[str, float]]:
@@ -21,6 +21,7 @@ def time_all(peers: dict[str, Peer], expected: Any, tolerance: float) -> dict[st
         with context.Manager() as manager:
             shared = manager.dict()
             process = context.Process(target=_time, args=(peer, shared))
+            warm_memory()
             process.start()
             process.join()
             assert process.exitcode == 0, f"{name} has failed"

@@ -1,6 +1,7 @@
 """Runs commands, and reads the CPU time and memory of processes."""
 
 import contextlib
+import mmap
 import os
 import re
 import shutil
@@ -58,3 +59,16 @@ def usage(pid: int) -> Usage:
             for child in Path(path).read_text().split():
                 total += usage(int(child))
     return total
+
+
+def warm_memory() -> None:
+    """Touches most of the free memory, and frees it again.
+
+    A virtual machine may return free memory to its host within seconds. Whoever touches it next then pays up to 50 times
+    the usual time, which would decide the comparison.
+    """
+    free_bytes = os.sysconf("SC_AVPHYS_PAGES") * mmap.PAGESIZE
+    with mmap.mmap(-1, free_bytes // 4 * 3, flags=mmap.MAP_PRIVATE) as memory:
+        memory.madvise(mmap.MADV_HUGEPAGE)
+        for offset in range(0, len(memory), mmap.PAGESIZE):
+            memory[offset] = 1
