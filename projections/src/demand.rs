@@ -93,6 +93,9 @@ pub struct Demand {
     /// The permissions that the shards need if they are tasks, which run the client's own code. `None` for a built-in
     /// kind.
     pub consent: Option<ConsentNeeded>,
+    /// The permissions that the shards of a built-in kind need in order to read input files on volumes.
+    #[serde(default)]
+    pub volume_access: Option<ConsentNeeded>,
     /// The providers that may compute the shards of a built-in kind. It is `None` if all may, so that such shards of
     /// different projects share a requirement class.
     #[serde(default)]
@@ -127,12 +130,16 @@ impl Demand {
         if estimate.gpu_permille > required.resources().gpu_permille {
             required.gpu = Some(Gpus { permille: estimate.gpu_permille, ..gpus }.to_string());
         }
-        // Only tasks run the client's own code, so only they need an agent's consent.
         let are_tasks = demand.consent.is_some();
         let are_short = shard_cost_ns <= SHORT_SHARD_NS_MAX && !are_tasks;
         // Short shards may be sent ahead to wait in an agent's queue. All others reserve their resources.
         demand.sharing = demand.sharing_if(are_short);
         demand
+    }
+
+    /// Returns what the shards need from an agent's owner, whether they are tasks or only read a volume.
+    pub fn permissions(&self) -> Option<&ConsentNeeded> {
+        self.consent.as_ref().or(self.volume_access.as_ref())
     }
 
     /// Narrows the demand to the agents that compute built-in shards on their GPUs.
@@ -175,9 +182,9 @@ impl Demand {
     /// Returns whether two demands have the same [requirement class](Demand::requirement_class), without allocating.
     pub fn has_requirement_class_of(&self, other: &Demand) -> bool {
         fn key(demand: &Demand) -> impl PartialEq {
-            let Demand { kind, required, sharing, excluded, consent, providers, features } = demand;
+            let Demand { kind, required, sharing, excluded, consent, volume_access, providers, features } = demand;
             let Requirements { cpu_class, gpu, regions, software, cpus: _, memory_bytes: _, disk_bytes: _ } = required;
-            (kind, sharing, excluded, consent, providers, cpu_class, gpu, regions, software, features)
+            (kind, sharing, excluded, consent, volume_access, providers, cpu_class, gpu, regions, software, features)
         }
         key(self) == key(other)
     }

@@ -44,6 +44,9 @@ pub fn expected_document(kind: &str, spec: &[u8]) -> Vec<u8> {
     let adapter = Registry.newest(kind).and_then(|adapter| adapter.reducer()).expect("an admitted job's kind is known");
     let value = serde_json::from_slice(spec).expect("an admitted spec is JSON");
     let CheckedSpec { inputs, .. } = adapter.check_spec(&value, None).expect("an admitted spec is valid");
+    if let Some(matrix) = Matrix::on_volume(&value) {
+        return matrix.document();
+    }
     if let [input] = inputs[..] {
         return Matrix::with_digest(input).expect("clients factor only known matrices").document();
     }

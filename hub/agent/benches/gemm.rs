@@ -3,8 +3,8 @@
 //! Prints one line per round, then the best throughputs and their ratio. Uses thread CPU time where available, to
 //! reduce noise from other load. Run with `cargo bench --workspace --bench gemm`.
 
-use forge_adapters::blas::gemm::{Gemm, ReferenceGemm};
-use forge_kernels::blas::SimdGemm;
+use forge_adapters::blas::gemm::{Operand, reference};
+use forge_kernels::blas::Gemm;
 use ndarray::Array2;
 use std::hint::black_box;
 use std::time::{Duration, Instant};
@@ -20,15 +20,14 @@ fn main() {
     };
     let a = Array2::from_shape_simple_fn((SIDE, SIDE), &mut number);
     let b = Array2::from_shape_simple_fn((SIDE, SIDE), &mut number);
-    let a_flat = a.as_slice().expect("C order");
-    let b_flat = b.as_slice().expect("C order");
-    let shape = [SIDE; 3];
+    let a_flat = Operand::of_rows(a.as_slice().expect("C order"), SIDE);
+    let b_flat = Operand::of_rows(b.as_slice().expect("C order"), SIDE);
     let mut best = [0f64; 3];
     for round in 0..ROUNDS {
         let theirs = gflops(|| drop(black_box(a.dot(&b))));
         let mut acc = vec![0.0; SIDE * SIDE];
-        let ours = gflops(|| SimdGemm::default().f64(shape, a_flat, b_flat, black_box(&mut acc)));
-        let plain = if round > 0 { 0.0 } else { check(shape, a_flat, b_flat, &acc) };
+        let ours = gflops(|| Gemm::default().add(a_flat, b_flat, black_box(&mut acc)));
+        let plain = if round > 0 { 0.0 } else { check(a_flat, b_flat, &acc) };
         println!("matrixmultiply {theirs:.1} GFLOP/s, ours {ours:.1} GFLOP/s, ratio {:.2}", ours / theirs);
         for (best, now) in best.iter_mut().zip([theirs, ours, plain]) {
             *best = best.max(now);
@@ -42,9 +41,9 @@ fn main() {
 }
 
 /// Checks `found` bit for bit against the reference implementation, and returns the reference's GFLOP/s.
-fn check(shape: [usize; 3], a: &[f64], b: &[f64], found: &[f64]) -> f64 {
+fn check(a: Operand<'_>, b: Operand<'_>, found: &[f64]) -> f64 {
     let mut acc = vec![0.0; SIDE * SIDE];
-    let speed = gflops(|| ReferenceGemm.f64(shape, a, b, &mut acc));
+    let speed = gflops(|| reference(a, b, &mut acc));
     assert!(acc.iter().zip(found).all(|(x, y)| x.to_bits() == y.to_bits()), "result differs from the reference");
     speed
 }

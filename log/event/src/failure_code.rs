@@ -74,6 +74,11 @@ impl FailureCode {
                 | BlobUnwritable
         )
     }
+
+    /// Returns whether the cause is the state of an input file on a volume, for which no agent is to blame.
+    pub fn is_about_a_volume_file(self) -> bool {
+        matches!(self, FailureCode::VolumeFileChanged | FailureCode::VolumeFileUnreadable)
+    }
 }
 
 impl fmt::Display for FailureCode {
@@ -206,8 +211,11 @@ failure_codes! {
         TooManyTasks = "too_many_tasks": "The job has too many tasks",
         UnknownParameter = "unknown_parameter": "A field refers to a parameter that does not exist",
         UnknownPlaceholder = "unknown_placeholder": "A placeholder does not name a parameter",
-        UnsafePath = "unsafe_path": "A path leads outside the task's folder",
+        UnsafePath = "unsafe_path": "A path leads outside the task's folder or its volume",
         UvNotFound = "uv_not_found": "The agent does not have uv",
+        VolumeFileChanged = "volume_file_changed": "An input file on a volume changed during the job, or differs \
+            between agents",
+        VolumeFileUnreadable = "volume_file_unreadable": "An input file on a volume is missing or cannot be read",
         VolumeNotProvided = "volume_not_provided": "The agent does not offer a volume",
     }
     "Fields and values" {

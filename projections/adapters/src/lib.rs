@@ -42,8 +42,11 @@ pub mod monte_carlo;
 pub mod npy;
 pub mod null;
 pub mod number;
+pub mod pairwise;
+mod released;
 pub mod shard_results;
 pub mod shard_size;
+pub mod volumes;
 pub mod waivers;
 pub mod warnings;
 
@@ -67,9 +70,9 @@ const fn register<D: Document>(adapter: &'static dyn Adapter, describe: fn() -> 
 /// All kinds, in the order in which they are presented to users.
 static KINDS: &[Registration] = &[
     register::<monte_carlo::result::MonteCarloResult>(&monte_carlo::MonteCarlo, monte_carlo::fields::describe),
-    register::<blas::result::BlasResult>(&blas::Blas, blas::fields::describe),
+    register::<blas::result::BlasResult>(&volumes::BLAS, blas::fields::describe),
     register::<ffmpeg::result::FfmpegResult>(&ffmpeg::Ffmpeg, ffmpeg::fields::describe),
-    register::<climate_pca::result::ClimatePcaResult>(&climate_pca::ClimatePca, climate_pca::fields::describe),
+    register::<climate_pca::result::ClimatePcaResult>(&volumes::CLIMATE_PCA, climate_pca::fields::describe),
     register::<cat_model::result::CatModelResult>(&cat_model::CatModel, cat_model::fields::describe),
     register::<command::result::CommandResult>(&command::Command, command::fields::describe),
     register::<python::result::PythonResult>(&python::Python, python::fields::describe),

@@ -90,12 +90,20 @@ impl Dtype {
     }
 
     /// Rounds `values` to this type and appends them in little-endian order. Every NaN gets the same bits.
+    #[inline]
     pub fn encode(self, values: &[f64], out: &mut Vec<u8>) {
         let single = |value: &f64| if value.is_nan() { 0x7fc0_0000 } else { (*value as f32).to_bits() };
         let double = |value: &f64| if value.is_nan() { json::CANONICAL_NAN } else { value.to_bits() };
+        let start = out.len();
+        out.resize(start + values.len() * self.bytes() as usize, 0);
+        let bytes = &mut out[start..];
         match self {
-            Dtype::F32 => out.extend(values.iter().map(single).flat_map(u32::to_le_bytes)),
-            Dtype::F64 => out.extend(values.iter().map(double).flat_map(u64::to_le_bytes)),
+            Dtype::F32 => {
+                bytes.as_chunks_mut().0.iter_mut().zip(values).for_each(|(to, x)| *to = single(x).to_le_bytes())
+            }
+            Dtype::F64 => {
+                bytes.as_chunks_mut().0.iter_mut().zip(values).for_each(|(to, x)| *to = double(x).to_le_bytes())
+            }
         }
     }
 }
@@ -330,4 +338,24 @@ fn text(number: Number, fortran: bool, shape: &[u64]) -> Vec<u8> {
     text.push('\n');
     let length = u16::try_from(text.len()).expect("the header fits in 64 KiB");
     [MAGIC.as_slice(), &[1, 0], &length.to_le_bytes(), text.as_bytes()].concat()
+}
+
+/// Reads little-endian doubles from a blob without a header, starting at element `first`.
+///
+/// # Errors
+/// See [`Blobs::read`].
+#[inline]
+pub fn doubles(blobs: &dyn Blobs, blob: &Digest, first: u64, count: u64) -> Result<Vec<f64>, Fault> {
+    let mut values = alloc::vec![0.0; count as usize];
+    blobs.read(blob, first * 8, bytemuck::cast_slice_mut(&mut values))?;
+    values.iter_mut().for_each(|value: &mut f64| *value = f64::from_bits(u64::from_le(value.to_bits())));
+    Ok(values)
+}
+
+/// Encodes values as little-endian doubles, with canonical NaNs.
+#[inline]
+pub fn bytes_of(values: &[f64]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    Dtype::F64.encode(values, &mut bytes);
+    bytes
 }

@@ -32,7 +32,7 @@ macro_rules! numbers {
             }
 
             /// Decodes numbers as doubles. As in NumPy, integers above 2⁵³ are rounded.
-            #[inline]
+            #[inline(always)]
             pub fn decode(self, bytes: &[u8], out: &mut [f64]) {
                 match self {
                     $(Number::$number => {
@@ -75,6 +75,11 @@ numbers! {
 }
 
 impl Number {
+    /// Returns the little-endian form of this type.
+    pub fn little_endian(self) -> Number {
+        Number::of_descr(self.descr().trim_start_matches('>')).expect("every type has a little-endian form")
+    }
+
     /// Parses a NumPy type string. Booleans are read as bytes.
     pub fn of_descr(descr: &str) -> Option<Number> {
         let name = match descr.trim_start_matches(['|', '<', '=', '>']) {

@@ -83,7 +83,7 @@ mod tests {
     #[test]
     fn shards_take_a_second_unless_cpus_would_idle() {
         let cells_per_shard = |cells, cell_ns, cpus| {
-            cells_per_shard(cells, cell_ns, PlanHints { shard_cells: None, cpus, has_gpus: false })
+            cells_per_shard(cells, cell_ns, PlanHints { shard_cells: None, cpus, ..PlanHints::default() })
         };
         assert_eq!(cells_per_shard(10_000_000, 1000, 1), 1_000_000, "ten seconds make ten shards");
         assert_eq!(cells_per_shard(1_000_000, 1000, 4), 62_500, "one second makes four shards per CPU");

@@ -67,6 +67,13 @@ pub struct PlanHints {
     pub cpus: u32,
     /// Whether any of those agents computes built-in shards on a GPU.
     pub has_gpus: bool,
+    /// Whether one of those agents could confirm the results of another, because it is an anchor or has another
+    /// provider.
+    pub has_independent_agents: bool,
+    /// Whether the job has input files on a volume, which only agents can read.
+    pub reads_volumes: bool,
+    /// The digest of the project's name, by which an agent's owner may have offered such a volume.
+    pub project_name: Digest,
 }
 
 /// A stage is computed on GPUs only if one CPU would need at least this long for all of it, because compiling its
@@ -376,6 +383,12 @@ pub trait Adapter: Sync + Send + Debug {
     /// Returns the blobs that a shard's payload refers to. The agent may read no others.
     fn shard_blobs(&self, _spec: &[u8], _plan: &[u8], _shard: ShardIndex) -> Vec<Digest> {
         Vec::new()
+    }
+
+    /// Returns whether a stage's shards may also read any of the job's input files. This is for a job with more of them
+    /// than a plan can list.
+    fn reads_any_input(&self, _spec: &[u8], _plan: &[u8]) -> bool {
+        false
     }
 
     /// Returns an upper bound on what one attempt of a shard uploads, including its checkpoints. The hub accepts no

@@ -431,7 +431,12 @@ impl Job {
     /// trusts), or be confirmed by another provider's agent.
     pub(crate) fn is_decisive(&self, shard: ShardIndex) -> bool {
         self.submitted.verify != Some(Verify::None)
-            && self.stage_of(shard).is_some_and(|stage| stage.reliance == Reliance::Decisive)
+            && self.stage_of(shard).is_some_and(|stage| stage.reliance.needs_confirmation())
+    }
+
+    /// Returns whether a shard's result says what an agent has found in files on a volume.
+    pub(crate) fn is_observed(&self, shard: ShardIndex) -> bool {
+        self.stage_of(shard).is_some_and(|stage| stage.reliance == Reliance::Observed)
     }
 
     /// Returns whether every result has to be confirmed, however long that takes.

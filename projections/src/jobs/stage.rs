@@ -32,6 +32,9 @@ pub struct Stage {
     pub demand: Arc<Demand>,
     /// The resource needs of individual tasks, where they differ from `demand`.
     pub needs: Arc<TaskNeeds>,
+    /// See [`Reducer::kept_bytes`](crate::adapter::Reducer::kept_bytes).
+    #[serde(default)]
+    pub kept_bytes: u64,
     /// Set if the stage consists of tasks that were added to an open job.
     pub added: Option<AddedStage>,
     /// The API key that submitted the job, or added these tasks.

@@ -49,16 +49,14 @@ impl Fleet {
     ///
     /// Users are told the first condition that fails, so the order matters. Conditions that no agent can fail are
     /// mostly left out, such as a single CPU, or a kind or a feature that every known class accepts.
-    pub(crate) fn conditions_of(
-        &self,
-        Demand { kind, required: all, consent, providers, excluded, features, .. }: &Demand,
-    ) -> Vec<Condition> {
+    pub(crate) fn conditions_of(&self, demand: &Demand) -> Vec<Condition> {
+        let Demand { kind, required: all, consent, providers, excluded, features, .. } = demand;
         let mut conditions = Vec::new();
         if providers.is_some() {
             let test = Test::Lacks(Refusal::Project);
             conditions.push(Condition { name: "allowed by the project".into(), code: Mismatch::ProjectConsent, test });
         }
-        if let Some(needed) = consent {
+        if let Some(needed) = demand.permissions() {
             let mut add = |name: &str, code, refusal| {
                 conditions.push(Condition { name: name.into(), code, test: Test::Lacks(refusal) });
             };
@@ -77,7 +75,9 @@ impl Fleet {
                 add("offering the folder in place", Mismatch::Volume, Refusal::Folder);
                 add("allowed by the submitter", Mismatch::ProjectConsent, Refusal::Submitter);
             }
-            add("not quarantined", Mismatch::Quarantined, Refusal::Quarantine);
+            if consent.is_some() {
+                add("not quarantined", Mismatch::Quarantined, Refusal::Quarantine);
+            }
         }
         if let Some(name) = kind.as_ref()
             && self.classes().any(|class| !class.kinds.is_empty())

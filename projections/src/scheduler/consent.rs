@@ -1,5 +1,6 @@
 //! Consent: a task runs a project's own program, so both the agent's owner and the project have to agree. A shard
 //! of a built-in kind runs our code, so it needs only the project's consent, and only if its job has input files.
+//! If those files are on a volume, the shard needs the same consent as a task that reads the volume.
 //!
 //! The owner's side is part of the agent's class. The project's side is looked up in every search, so that a change
 //! applies to unfinished jobs at once.
@@ -97,7 +98,7 @@ impl Fleet {
 
     /// Returns the first reason why an agent may not run shards with this demand, going by its current or last session.
     pub fn refusal(&self, id: AgentId, demand: &Demand) -> Option<Refusal> {
-        if demand.consent.is_none() {
+        if demand.permissions().is_none() {
             return if self.includes(demand.providers?, Some(self[id].provider)) {
                 None
             } else {
@@ -108,7 +109,7 @@ impl Fleet {
         let Some(class) = self.class_of(id) else { return Some(Refusal::Owner) };
         // If both sides consent, the agent's own record can still rule it out.
         match self.class_refusal(class, demand) {
-            None if self[id].is_suspect => Some(Refusal::Quarantine),
+            None if self[id].is_suspect && demand.consent.is_some() => Some(Refusal::Quarantine),
             None if self.needs_checks(id, demand) => Some(Refusal::Outvoted),
             refusal => refusal,
         }
@@ -120,9 +121,9 @@ impl Fleet {
         if demand.providers.is_some_and(|providers| !self.includes(providers, class.named_provider)) {
             return Some(Refusal::Project);
         }
-        let needed = demand.consent.as_ref()?;
+        let needed = demand.permissions()?;
         // An owner can restrict an agent to verified tasks.
-        if class.only_verifies && !demand.features.contains(Features::VERIFY) {
+        if class.only_verifies && demand.consent.is_some() && !demand.features.contains(Features::VERIFY) {
             return Some(Refusal::Owner);
         }
         // `given` is what the agents' owner allows, and `needed` is what the tasks ask for.

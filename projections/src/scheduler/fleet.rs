@@ -152,7 +152,7 @@ impl Fleet {
     /// Returns whether [`Fleet::meets`] holds for any agent.
     pub fn any_meets(&self, demand: &Demand) -> bool {
         let depends_only_on_class =
-            demand.resources() == Resources::one_cpu(0) && demand.consent.is_none() && demand.providers.is_none();
+            demand.resources() == Resources::one_cpu(0) && demand.permissions().is_none() && demand.providers.is_none();
         self.classes().any(|class| class.meets(demand) && self.class_refusal(class, demand).is_none())
             && (depends_only_on_class || self.agents.keys().any(|id| self.meets(*id, demand)))
     }

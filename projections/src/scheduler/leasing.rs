@@ -165,6 +165,9 @@ impl Scheduler {
         // shard neither reports the end of its download nor moves to another agent before it starts.
         if !are_tasks {
             self.locality.record_download(job, first_shard, e.agent);
+            if e.role.is_work() {
+                self.locality.record_keeper(job, e);
+            }
         }
         // Placement uses these counts to spread the job over regions.
         self.locality.record_assignment(e.job, self.fleet.region_of(e.agent), count);

@@ -44,6 +44,10 @@
 //! agent counts as having the shared inputs once it is assigned a built-in shard, or once it has started a task. A
 //! task's upload of at least 8 MiB counts as cached too. Files that only one shard reads always count as downloads.
 //!
+//! An iterative job reads the same blocks of its input in stage after stage, and agents keep those blocks in memory. The
+//! agent that last had a shard with the same index is the shard's *keeper*. It is always a candidate, and for any other
+//! agent the blocks count as a download.
+//!
 //! # Invariants
 //!
 //! * The limit on candidates and the filters never leave a shard unplaced while an eligible agent has capacity for it.
@@ -58,7 +62,7 @@ use crate::jobs::Job;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
-use forge_event::{AgentId, Digest, JobId, LeaseId, ShardIndex};
+use forge_event::{AgentId, Digest, JobId, LeaseId, ShardAssigned, ShardIndex};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of agents that are considered for a shard because they have its inputs cached. The best-ranked agent
@@ -138,9 +142,12 @@ pub(super) struct Locality {
     cached: CowMap<AgentId, Vec<Digest>>,
     /// The number of each unfinished job's shards that went to each region.
     by_region: CowMap<(JobId, u32), u64>,
+    /// For each unfinished job, the agent that has the blocks of each shard, by the shard's index in its stage.
+    #[serde(default)]
+    keepers: CowMap<(JobId, ShardIndex), AgentId>,
 }
 
-impl_root!(Locality { caching_agents, cached, by_region });
+impl_root!(Locality { caching_agents, cached, by_region, keepers });
 
 impl Locality {
     /// Adds `count` to the job's assignments in `region`. Does nothing without a region.
@@ -155,6 +162,14 @@ impl Locality {
         let Some(stage) = job.stage_of(shard) else { return };
         for (input, _) in stage.needs.inputs.shared() {
             self.record_cached(*input, agent);
+        }
+    }
+
+    /// Records which agent will have the blocks that newly assigned shards read, if agents keep them.
+    pub fn record_keeper(&mut self, job: &Job, e: &ShardAssigned) {
+        let Some(stage) = job.stage_of(e.shards.0[0].first).filter(|stage| stage.kept_bytes > 0) else { return };
+        for shard in e.shards.iter() {
+            self.keepers.insert((e.job, stage.local(shard)), e.agent);
         }
     }
 
@@ -177,9 +192,11 @@ impl Locality {
 
     pub fn forget_job(&mut self, job: JobId) {
         self.by_region.take_of(job);
+        self.keepers.take_of(job);
     }
 
     pub fn forget_agent(&mut self, agent: AgentId) {
+        self.keepers.retain(|_, keeper| *keeper != agent);
         for input in self.cached.remove(&agent).unwrap_or_default() {
             self.caching_agents.remove(&(input, agent));
         }
@@ -214,6 +231,7 @@ impl Scheduler {
         let mut candidates = fleet.best_of_each_class(demand, &is_eligible);
         let caching_agents =
             self.locality.agents_with_cached_input(job, shard).take(self.search_limit(CACHING_AGENTS_SEEN_MAX));
+        let caching_agents = caching_agents.chain(self.keeper((id, job, shard)));
         let caching_agents =
             caching_agents.filter(|id| fleet.meets(*id, demand) && fleet[*id].room_for(demand) > 0 && is_eligible(*id));
         candidates.extend(caching_agents.filter_map(|id| fleet[id].rank()));
@@ -282,6 +300,12 @@ impl Scheduler {
         format!("{OUTRANKED}: {cause}")
     }
 
+    /// Returns the agent that has a shard's blocks of input from an earlier stage, if there is one.
+    pub(crate) fn keeper(&self, (id, job, shard): (JobId, &Job, ShardIndex)) -> Option<AgentId> {
+        let stage = job.stage_of(shard).filter(|stage| stage.kept_bytes > 0)?;
+        self.locality.keepers.get(&(id, stage.local(shard))).copied()
+    }
+
     /// Returns how long an agent is expected to take to download what it lacks of a shard's inputs.
     pub(crate) fn download_us(&self, job: &Job, shard: ShardIndex, agent: AgentId) -> u64 {
         self.fleet[agent].link.download_us(self.lacking_bytes(job, shard, agent))
@@ -321,10 +345,14 @@ impl Scheduler {
         // The shards that the agent already holds go first, one per CPU at a time.
         let waves = u128::from(record.leases / record.cpus().unwrap_or(1)) + 1;
         let region = self.fleet.region_of(agent);
+        let mut lacking_bytes = self.lacking_bytes(job, shard, agent);
+        if self.keeper((id, job, shard)).is_some_and(|keeper| keeper != agent) {
+            lacking_bytes = lacking_bytes.saturating_add(job.stage_of(shard).map_or(0, |stage| stage.kept_bytes));
+        }
         Cost {
             run_us: shard_us * waves,
             latency_us: record.link.latency_us,
-            download_us: self.download_us(job, shard, agent),
+            download_us: record.link.download_us(lacking_bytes),
             load_permille: record.load_permille,
             region_penalty_permille: region
                 .map_or(0, |region| self.locality.region_share(id, region, REGION_PENALTY_PERMILLE)),

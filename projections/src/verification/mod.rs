@@ -53,7 +53,7 @@ pub fn ordered_checks_percent(verify: Option<Verify>) -> u32 {
 /// has ordered. It is at least 100 if the results are decisive, for example because they determine the size or price of
 /// later stages, unless the client has turned verification off.
 pub fn quoted_checks_percent(verify: Option<Verify>, reliance: Reliance) -> u32 {
-    let is_confirmed = reliance == Reliance::Decisive && verify != Some(Verify::None);
+    let is_confirmed = reliance.needs_confirmation() && verify != Some(Verify::None);
     ordered_checks_percent(verify).max(if is_confirmed { 100 } else { 0 })
 }
 

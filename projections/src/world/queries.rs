@@ -4,7 +4,7 @@
 //! some of them. A *demand* is what a shard requires of its agent.
 
 use super::World;
-use crate::adapter::{Adapter, Adapters, Consent, Reducer};
+use crate::adapter::{Adapter, Adapters, Consent, PlanHints, Reducer};
 use crate::agents::AgentState;
 use crate::cluster::Invite;
 use crate::demand::{ConsentNeeded, Demand, Providers};
@@ -197,20 +197,24 @@ impl World {
 
     /// Returns what a job's shards require of their agents, as far as that is known before any are planned.
     pub fn demand_of(&self, job: &JobSubmitted, adapter: &dyn Adapter) -> Demand {
-        // Only tasks, which run the client's own code, need the consent of an agent's owner.
-        let consent = adapter.policy(&job.spec).tasks.map(|tasks| tasks.consent);
-        let consent = consent.map(|Consent { network, secrets, volumes, in_place }| ConsentNeeded {
+        let needed = |Consent { network, secrets, volumes, in_place }| ConsentNeeded {
             project: job.project,
             project_name: self.tenants.project(job.project).map(|project| project.name.clone()).unwrap_or_default(),
             network,
             secrets,
             volumes,
             in_place,
-        });
-        let has_files = !job.inputs.is_empty();
-        let providers =
-            if consent.is_some() { None } else { self.scheduler.fleet().providers_for(job.project, has_files) };
-        let mut demand = Demand { consent, providers, ..Demand::of_job(job) };
+        };
+        let mut demand = Demand::of_job(job);
+        let volumes = adapter.reducer().map(|reducer| reducer.volumes(&job.spec)).unwrap_or_default();
+        if let Some(tasks) = adapter.policy(&job.spec).tasks {
+            demand.consent = Some(needed(tasks.consent));
+        } else if volumes.is_empty() {
+            demand.providers = self.scheduler.fleet().providers_for(job.project, !job.inputs.is_empty());
+        } else {
+            demand.volume_access =
+                Some(needed(Consent { network: false, secrets: Vec::new(), volumes, in_place: None }));
+        }
         if let Some(tasks) = adapter.tasks() {
             demand.features.extend(tasks.options_used(&job.spec));
             if job.asks_for_verification() {
@@ -238,13 +242,26 @@ impl World {
     }
 
     /// Returns what the plan of a job's next stage may depend on.
-    pub fn plan_hints(&self, job: &forge_event::JobSubmitted) -> crate::adapter::PlanHints {
-        let mut hints = crate::adapter::PlanHints { shard_cells: job.shard_cells, ..Default::default() };
+    pub fn plan_hints(&self, job: &JobSubmitted, adapter: &dyn Adapter) -> PlanHints {
+        let mut hints = PlanHints { shard_cells: job.shard_cells, ..PlanHints::default() };
+        let volume_access = self.demand_of(job, adapter).volume_access;
+        if let Some(access) = &volume_access {
+            hints.reads_volumes = true;
+            hints.project_name = Digest::of(access.project_name.as_bytes());
+        }
         let providers = self.scheduler.fleet().providers_for(job.project, !job.inputs.is_empty());
-        for id in self.agents_for(&Demand { providers, ..Demand::of_job(job) }) {
-            let cpus = self.agents[id].session.map_or(0, |session| session.cpus);
-            hints.cpus = hints.cpus.saturating_add(cpus);
+        let mut first_agent = None;
+        for id in self.agents_for(&Demand { providers, volume_access, ..Demand::of_job(job) }) {
+            let agent = &self.agents[id];
+            hints.cpus = hints.cpus.saturating_add(agent.session.map_or(0, |session| session.cpus));
             hints.has_gpus |= self.scheduler.fleet().class_of(id).is_some_and(|class| class.uses_gpus());
+            match first_agent {
+                None => first_agent = Some(id),
+                Some(first) => {
+                    let first = &self.agents[first];
+                    hints.has_independent_agents |= agent.anchor || first.anchor || agent.provider != first.provider;
+                }
+            }
         }
         hints
     }

@@ -1,9 +1,12 @@
 //! Computes a shard that reads and writes blobs, with the production kernel.
 
+use crate::matrices::Volume;
 use crate::rest::{Access, Caller};
+use forge_adapters::volumes::stage::Marked;
 use forge_api::{Code, Problem};
 use forge_event::{Digest, FailureCode};
 use forge_kernels::host::{Host, Stop};
+use forge_kernels::volumes;
 use forge_projections::adapter::{Blobs, Fault};
 use forge_protocol::BlobAccess;
 use std::cell::RefCell;
@@ -20,6 +23,7 @@ struct ShardFiles {
 pub(super) async fn run(
     mut caller: Caller,
     access: BlobAccess,
+    volume: Volume,
     kind: String,
     payload: Vec<u8>,
 ) -> Result<Vec<u8>, FailureCode> {
@@ -33,7 +37,11 @@ pub(super) async fn run(
         files.inputs.insert(grant.digest, bytes);
     }
     let kernel = if kind == "blas" { forge_kernels::blas::run } else { forge_kernels::monte_carlo::run };
-    let result = kernel(&payload, &mut files).map_err(|stop| match stop {
+    let result = match Marked::decode(&payload) {
+        Some(Marked { work, .. }) => volumes::run(work, &volume, &mut files, &kernel),
+        None => kernel(&payload, &mut files),
+    };
+    let result = result.map_err(|stop| match stop {
         Stop::Failed { code, .. } => code,
         Stop::BadPayload | Stop::Cancelled => FailureCode::BadPayload,
     })?;

@@ -245,7 +245,8 @@ impl SimHost {
             let network = network.clone();
             let trace = trace.clone();
             let caller = Caller { from: Endpoint::Agent(*number), cluster, network, trace, rng: rng.fork() };
-            shard.transferring = Some(Box::pin(blob_shard::run(caller, access, kind.clone(), payload.clone())));
+            let volume = crate::matrices::Volume { agent: *number };
+            shard.transferring = Some(Box::pin(blob_shard::run(caller, access, volume, kind.clone(), payload.clone())));
         }
         None
     }

@@ -189,7 +189,8 @@ impl Client {
         let (kind, spec, shard_cells): (&str, Value, Option<u64>) = if self.is_beside_long_shards {
             ("null", json!({"shards": rng.between(1, 8), "sleep_us": 1_000_000}), None)
         } else if let Some(matrix) = matrix {
-            ("blas", matrix.spec(rng.between(2, 3)), None)
+            let side = rng.between(2, 3);
+            ("blas", if matrix.0 < matrices::COUNT - 2 { matrix.spec(side) } else { matrix.spec_on_volume(side) }, None)
         } else if rng.chance(250) {
             // Use few distinct specs and many shard sizes, because equal specs must produce equal results.
             let samples = 100 * rng.between(1, 3);

@@ -84,6 +84,7 @@ mod unfinished_jobs_keep_their_blobs;
 mod unstarted_tasks_are_not_lost;
 mod users_keep_to_their_own;
 mod verified_rows_are_right;
+mod volume_files_blame_nobody;
 mod votes_are_kept;
 
 use forge_event::{AgentId, Digest, EventIndex, Head, JobId, LeaseId};
@@ -207,6 +208,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(receipts_never_change::ReceiptsNeverChange::default()),
         Box::new(agents_know_their_work::AgentsKnowTheirWork::default()),
         Box::new(secrets_are_provided::SecretsAreProvided::default()),
+        Box::new(volume_files_blame_nobody::VolumeFilesBlameNobody::default()),
         Box::new(only_changed_tasks_run::OnlyChangedTasksRun::default()),
         Box::new(verified_rows_are_right::VerifiedRowsAreRight::default()),
         Box::new(outvoted_machines_are_checked::OutvotedMachinesAreChecked::default()),

@@ -1,7 +1,8 @@
-//! A task goes only to an agent whose owner provides all of its job's secrets and volumes, and it stays there
+//! A shard goes only to an agent whose owner provides all of its job's secrets and volumes, and it stays there
 //! if a volume goes missing.
 
 use super::{Invariant, Observation, ensure};
+use forge_adapters::volumes::reference::Reference;
 use forge_event::{AgentId, Event, JobId, RevokeReason};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,6 +45,13 @@ impl Invariant for SecretsAreProvided {
                             .flatten()
                             .flat_map(Value::as_str)
                             .map(String::from)
+                            .chain(
+                                spec["A"]
+                                    .as_str()
+                                    .and_then(Reference::parse)
+                                    .and_then(Result::ok)
+                                    .map(|file| file.volume),
+                            )
                             .collect(),
                     );
                 }

@@ -7,9 +7,7 @@ mod memory_blobs;
 pub use coverage::assert_coverage;
 pub use memory_blobs::MemoryBlobs;
 
-use forge_contract::adapter::{
-    Accumulator, Blobs, Fault, FinishedStage, JobProgress, Plan, PlanHints, Reducer, Reliance,
-};
+use forge_contract::adapter::{Accumulator, Blobs, Fault, FinishedStage, JobProgress, Plan, PlanHints, Reducer};
 use forge_event::limits::INLINE_BYTES_MAX;
 use forge_event::{Digest, FailureCode, Resources, ShardIndex};
 use forge_kernels::host::{Host, Stop};
@@ -185,7 +183,7 @@ impl TestJob<'_> {
         loop {
             assert!(done.len() < STAGES_MAX, "planning exceeds {STAGES_MAX} stages");
             let plan = with_progress(&checked.spec, &done, |progress| {
-                self.adapter.plan(progress, PlanHints { shard_cells, cpus: 2, has_gpus: false }, self.blobs)
+                self.adapter.plan(progress, PlanHints { shard_cells, cpus: 2, ..PlanHints::default() }, self.blobs)
             });
             let plan = plan.map_err(fault)?;
             assert!((1..=SHARDS_MAX).contains(&plan.shard_count), "a stage must have 1 to {SHARDS_MAX} shards");
@@ -224,7 +222,10 @@ impl TestJob<'_> {
         let resources = self.adapter.shard_resources(spec, &plan);
         let mut results = Vec::new();
         for shard in 0..plan.shard_count as ShardIndex {
-            let readable = self.adapter.shard_blobs(spec, &plan.body, shard);
+            let mut readable = self.adapter.shard_blobs(spec, &plan.body, shard);
+            if self.adapter.reads_any_input(spec, &plan.body) {
+                readable.extend(self.inputs(spec));
+            }
             let mut agent = MemoryHost { readable: Some(readable), resources, ..MemoryHost::new(self.blobs) };
             let result = (self.run)(&self.adapter.payload(spec, &plan.body, shard), &mut agent);
             let result = result.map_err(|stop| match stop {
@@ -269,6 +270,13 @@ impl TestJob<'_> {
         Ok(StageRun { plan, results, accumulator })
     }
 
+    /// Returns the blobs that the spec or its manifest names.
+    fn inputs(&self, spec: &[u8]) -> Vec<Digest> {
+        let listed = self.adapter.manifest(spec).map(|manifest| self.adapter.listed_inputs(&manifest, self.blobs));
+        let named = self.adapter.check_spec(&self.spec, None).expect("the test spec is valid").inputs;
+        [named, listed.transpose().expect("the manifest is valid").unwrap_or_default()].concat()
+    }
+
     fn canonicalization_is_idempotent(&self) {
         for grouping in &self.groupings {
             let checked = self.adapter.check_spec(&self.spec, *grouping).expect("the test spec is valid");
@@ -306,7 +314,7 @@ impl TestJob<'_> {
         }
         // A result of only a few numbers has no structure that would reveal a flipped bit. It is exempt if the adapter
         // marks it as decisive, which makes the hub have another provider confirm it.
-        let is_plain = result.len() < 32 && self.adapter.reliance(spec, &plan.body) == Reliance::Decisive;
+        let is_plain = result.len() < 32 && self.adapter.reliance(spec, &plan.body).needs_confirmation();
         assert!(is_plain || flagged * 2 >= flipped_count, "only {flagged} of {flipped_count} bit flips were detected");
     }
 

@@ -42,7 +42,7 @@ impl Input<'_> {
             return false;
         }
         assert!(is_listed, "the inputs of a valid manifest cannot be listed");
-        let hints = PlanHints { shard_cells: None, cpus: 4, has_gpus: false };
+        let hints = PlanHints { shard_cells: None, cpus: 4, ..PlanHints::default() };
         let Ok(plan) = adapter.plan(&JobProgress::new(spec), hints, self) else { return false };
         assert!(plan.shard_count > 0, "a plan has no shards");
         adapter.shard_costs(spec, &plan);

@@ -1,9 +1,14 @@
 //! The services that an agent provides to a running kernel: cancellation, blobs and checkpoints.
 
 use alloc::string::String;
+use alloc::sync::Arc;
 use alloc::vec::Vec;
+use core::any::Any;
 use forge_contract::adapter::{Blobs, Fault, NoBlobs};
 use forge_event::{Digest, FailureCode, Resources};
+
+/// A value that an agent keeps in memory between shards.
+pub type Kept = Arc<dyn Any + Send + Sync>;
 
 /// Why a shard stopped without a result.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -62,9 +67,27 @@ pub trait Host {
     /// # Errors
     /// [`Stop::Failed`] if no hub node accepted the upload.
     fn put(&self, bytes: &[u8]) -> Result<Digest, Stop> {
-        let (digest, _) = self.blobs().put(&mut core::iter::once(Ok(bytes.to_vec())))?;
+        self.store(bytes.to_vec())
+    }
+
+    /// Like [`Host::put`], without a copy.
+    ///
+    /// # Errors
+    /// [`Stop::Failed`] if no hub node accepted the upload.
+    fn store(&self, bytes: Vec<u8>) -> Result<Digest, Stop> {
+        let (digest, _) = self.blobs().put(&mut core::iter::once(Ok(bytes)))?;
         Ok(digest)
     }
+
+    /// Returns what an earlier shard of this project has [kept](Host::keep) under `key`, if the agent still has it.
+    fn kept(&self, _key: &Digest) -> Option<Kept> {
+        None
+    }
+
+    /// Offers the agent a value of about this many `bytes`, which later shards would otherwise compute again. The `key`
+    /// must determine the value. The agent keeps it only while it has memory to spare, and the hub has the blob
+    /// `source`.
+    fn keep(&self, _key: Digest, _source: Digest, _value: Kept, _bytes: u64) {}
 
     /// Returns whether a checkpoint is due. Applies only to resumable shards; see
     /// [`resumable_cells`](forge_contract::adapter::Adapter::resumable_cells).

@@ -32,3 +32,4 @@ pub mod math;
 pub mod monte_carlo;
 pub mod random;
 pub mod real;
+pub mod volumes;

@@ -44,6 +44,19 @@ impl Simd {
     pub fn run<T>(self, work: impl FnOnce() -> T) -> T {
         self.0.dispatch(work)
     }
+
+    /// Asks the CPU to start loading `values` into its cache. Only x86-64 has a way to do that in stable Rust.
+    #[inline(always)]
+    pub fn prefetch<T>(self, values: &[T]) {
+        #[cfg(target_arch = "x86_64")]
+        if let pulp::Arch::V3(pulp::x86::V3 { sse, .. }) | pulp::Arch::V4(pulp::x86::V4 { sse, .. }) = self.0 {
+            for line in values.chunks(64 / size_of::<T>()) {
+                sse._mm_prefetch::<{ core::arch::x86_64::_MM_HINT_T0 }>(line.as_ptr().cast());
+            }
+        }
+        #[cfg(not(target_arch = "x86_64"))]
+        let _ = (self, values);
+    }
 }
 
 /// Evaluates an expression inside [`Simd::run`].

@@ -1,12 +1,17 @@
 //! Measures the memory of every step of a job, and compares it with what the adapter declared beforehand.
 
 use forge_adapters::Registry;
+use forge_adapters::climate_pca::source::Source;
+use forge_adapters::climate_pca::spec::Selection;
+use forge_adapters::climate_pca::stage::Input;
+use forge_adapters::climate_pca::storage::{Filter, Storage};
 use forge_adapters::npy::{Dtype, Header};
 use forge_conformance::{Kernel, MemoryBlobs};
 use forge_contract::adapter::{
     Accumulator, Adapters, Blobs, Fault, FinishedStage, JobProgress, MemoryCause, Plan, PlanHints, UNRESERVED_BYTES_MAX,
 };
 use forge_event::{Digest, ShardIndex};
+use forge_kernels::climate_pca::Netcdf;
 use forge_kernels::host::{Host, Stop};
 use serde_json::{Value, json};
 use std::cell::Cell;
@@ -96,7 +101,7 @@ fn run(kind: &str, spec: Value, shard_cells: Option<u64>, blobs: &MemoryBlobs, k
         }
         let mut plan = None;
         on_hub("planning", &mut |blobs| {
-            plan = Some(adapter.plan(&past, PlanHints { shard_cells, cpus: 1, has_gpus: false }, blobs))
+            plan = Some(adapter.plan(&past, PlanHints { shard_cells, cpus: 1, ..PlanHints::default() }, blobs))
         });
         let plan = plan.expect("the work has run").expect("the stage can be planned");
         let declared = adapter.shard_resources(spec, &plan).memory_bytes;
@@ -221,6 +226,23 @@ fn catastrophe_model_stays_within_its_reservations() {
     assert!(run("cat_model", spec, Some(1 << 18), blobs, &forge_kernels::cat_model::run) > 16 * MIB);
 }
 
+/// Stands in for the NetCDF reader, which `.npy` files do not need.
+struct NoNetcdf;
+
+impl Netcdf for NoNetcdf {
+    fn describe(&self, _: &Input, _: &Selection, _: &mut dyn Host) -> Result<(Source, Storage), Stop> {
+        unreachable!("the tests have no NetCDF files")
+    }
+
+    fn unfilter(&self, _: &Filter, _: &[u8], _: usize, _: usize, _: &mut Vec<u8>) -> Result<(), Fault> {
+        unreachable!("the tests have no NetCDF files")
+    }
+}
+
+fn run_pca(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
+    forge_kernels::climate_pca::run(payload, host, &NoNetcdf)
+}
+
 fn pca(members: Vec<String>) -> Value {
     json!({"members": members, "weights": "none", "modes": 1, "mask": "nan",
         "outputs": ["eigenvalues", "eofs", "pcs", "netcdf", "reconstruction"]})
@@ -232,8 +254,20 @@ fn sparse_climate_field_stays_within_its_reservations() {
     let blobs = &MemoryBlobs::default();
     let is_valid = |point| point == 0 || point == POINTS - 1;
     let field = npy(blobs, &[3, POINTS], |at| if is_valid(at % POINTS) { (at * at % 7) as f64 } else { f64::NAN });
-    let reserved = run("climate_pca", pca(vec![field]), None, blobs, &forge_kernels::climate_pca::run);
-    assert!(reserved > 16 * MIB);
+    for shard_cells in [None, Some(1)] {
+        assert!(run("climate_pca", pca(vec![field.clone()]), shard_cells, blobs, &run_pca) > 16 * MIB);
+    }
+}
+
+#[test]
+#[ignore = "needs inputs that are large enough to dominate the memory use"]
+fn every_way_of_finding_modes_stays_within_its_reservations() {
+    let blobs = &MemoryBlobs::default();
+    for (shape, modes) in [([400_000, 12], 10), ([1500, 4000], 10), ([4200, 4300], 40), ([700, 30_000], 256)] {
+        let field =
+            npy(blobs, &shape, |at| (at % shape[1] % 61 * (at / shape[1] % 59) % 67) as f64 + (at % 1009) as f64 / 1e3);
+        run("climate_pca", json!({"members": [field], "modes": modes, "detrend": true}), None, blobs, &run_pca);
+    }
 }
 
 #[test]

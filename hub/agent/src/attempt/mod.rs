@@ -52,6 +52,13 @@ const SIGTERM: u8 = 15;
 /// The environment variables, as (name, value), that tell a task's program its job ID and its attempt number.
 pub type Identity = [(&'static str, String); 2];
 
+/// Finds the volumes on which the shards of built-in kinds read input files.
+pub(crate) trait VolumeFolders: std::fmt::Debug + Send + Sync {
+    /// Returns the real path of the volume `wanted`, if it is available and offered to the project. Such a shard knows
+    /// the name of its project only by its digest.
+    fn folder(&self, wanted: &str, project: ProjectId, project_name: &Digest) -> Option<String>;
+}
+
 /// The state of one running attempt at a shard, shared between the agent and the executor that runs it: its lease,
 /// logs, outputs and progress. An executor gets it from `AgentHost::attempt`.
 #[derive(Debug)]
@@ -60,6 +67,7 @@ pub struct Attempt {
     placement: Placement,
     policy: Arc<SandboxPolicy>,
     accelerators: Arc<Accelerators>,
+    volumes: Option<Arc<dyn VolumeFolders>>,
     pub(crate) build: BuildWait,
     blobs: Option<ShardBlobs>,
     logs: OnceLock<Logs>,
@@ -183,6 +191,7 @@ impl Attempt {
             placement,
             policy: Arc::default(),
             accelerators: Arc::default(),
+            volumes: None,
             build: BuildWait::default(),
             blobs,
             logs,
@@ -213,6 +222,15 @@ impl Attempt {
 
     pub(crate) fn accelerators(&self) -> Arc<Accelerators> {
         self.accelerators.clone()
+    }
+
+    /// Sets the volumes on which the shards of built-in kinds may read input files.
+    pub(crate) fn with_volumes(self, volumes: impl VolumeFolders + 'static) -> Attempt {
+        Attempt { volumes: Some(Arc::new(volumes)), ..self }
+    }
+
+    pub(crate) fn volumes(&self) -> Option<Arc<dyn VolumeFolders>> {
+        self.volumes.clone()
     }
 
     /// Sets the hub's terms for the task, such as its time limit, and the agent's shutdown signal.

@@ -9,6 +9,7 @@
 mod cache;
 mod fetch;
 mod keep;
+mod kept;
 #[cfg(test)]
 pub(crate) mod tests;
 mod transfer;
@@ -61,6 +62,7 @@ static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
 #[derive(Debug)]
 pub struct Blobs {
     cache: Cache,
+    pub(crate) kept: kept::KeptValues,
     transfers: Transfers,
     /// The total number of bytes that have been downloaded in advance for queued shards: the sum of every
     /// [`Prefetched`].
@@ -82,6 +84,7 @@ impl Blobs {
         let cache = Cache::open(data.join(FOLDER), cache_bytes_max);
         Blobs {
             cache,
+            kept: kept::KeptValues::default(),
             transfers: Transfers::default(),
             prefetched_bytes: Arc::default(),
             connected_at: Mutex::new(Some(Instant::now())),
@@ -128,15 +131,19 @@ impl Blobs {
         self.cache.inventory(cursor)
     }
 
-    /// Shrinks the cache if something else has filled its disk.
+    /// Shrinks the cache if something else has filled its disk, and drops kept values that are no longer used.
     pub(crate) fn trim(&self) {
+        self.kept.drop_idle();
         self.cache.evict(0);
     }
 
     /// Deletes blobs from the cache, in the background.
     pub(crate) fn evict(self: &Arc<Blobs>, digests: Vec<Digest>) {
         let blobs = self.clone();
-        self.runtime.spawn_blocking(move || digests.iter().for_each(|digest| blobs.cache.delete(digest)));
+        self.runtime.spawn_blocking(move || {
+            blobs.kept.forget(&digests);
+            digests.iter().for_each(|digest| blobs.cache.delete(digest));
+        });
     }
 }
 

@@ -218,7 +218,8 @@ pub(crate) fn spawn(fleet: Fleet, key: Identity, mut stored: Stored, mut config:
         fleet.pool(),
         blobs,
     );
-    work.accelerators = config.gpus.accelerators.clone();
+    work.equipment.accelerators = config.gpus.accelerators.clone();
+    work.equipment.volumes = config.volumes.clone();
 
     let memory_mib = config.memory_bytes >> 20;
     tracing::info!(%agent, host = %config.host, cpus, memory_mib, data = %config.data.display(), "starting the agent");

@@ -1,22 +1,28 @@
-//! Executor for the `climate_pca` kind: runs the kernel, and reads NetCDF files for it in the sandbox.
+//! Executor for the `climate_pca` kind: runs the kernel, and parses NetCDF files for it in the sandbox.
 
+use super::volume_files;
 use crate::attempt::AgentHost;
+use crate::blobs::ShardBlobs;
 use crate::machine::disk;
-use crate::runner::netcdf::{Answer, INPUT, SLAB, SOURCE, unreadable};
+use crate::runner::netcdf::{self, Answer, DESCRIPTION, unreadable};
 use crate::runner::{self, Action, LOG, Limits, STDOUT, SandboxPolicy, Scratch};
 use forge_adapters::climate_pca::FILE_FAULTS;
 use forge_adapters::climate_pca::source::Source;
 use forge_adapters::climate_pca::spec::Selection;
 use forge_adapters::climate_pca::stage::Input;
-use forge_event::{Digest, FailureCode};
-use forge_kernels::blas::SimdGemm;
+use forge_adapters::climate_pca::storage::{Filter, Storage};
+use forge_contract::adapter::Fault;
+use forge_event::FailureCode;
+use forge_kernels::climate_pca::Netcdf;
 use forge_kernels::host::{Host, Stop};
 use forge_spec::encoding::decode;
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// The time limit for reading one range of samples from a NetCDF file. It is extended by one second for every
-/// [`READ_RATE_MIN`] bytes of the file.
-const SLAB_TIME: Duration = Duration::from_secs(120);
+/// The time limit for parsing a NetCDF file. It is extended by one second for every [`READ_RATE_MIN`] bytes of the file.
+const PARSE_TIME: Duration = Duration::from_secs(120);
 const READ_RATE_MIN: u64 = 1 << 20;
 const MESSAGE_BYTES_MAX: u64 = 64 << 10;
 
@@ -25,53 +31,72 @@ const MESSAGE_BYTES_MAX: u64 = 64 << 10;
 /// # Errors
 /// Fails if the shard is cancelled, the payload is malformed or an input cannot be read.
 pub fn run(payload: &[u8], host: &mut dyn AgentHost) -> Result<Vec<u8>, Stop> {
-    let blobs = host.shard_blobs().cloned();
-    let policy = super::policy_of(host);
-    // The last input stays in its scratch directory, because its slabs are read one after another.
-    let mut open: Option<(Digest, Scratch)> = None;
-    let mut read = |input: &Input, selection: &Selection, first: u64, host: &mut dyn Host| {
-        open.take_if(|(blob, _)| *blob != input.blob);
-        let (_, scratch) = match &mut open {
-            Some(open) => open,
-            closed => {
-                let scratch = Scratch::with_blobs(blobs.as_ref(), host.resources())?;
-                scratch.add_blob(INPUT, &input.blob, host)?;
-                closed.insert((input.blob, scratch))
-            }
-        };
-        read_slab(scratch, Action::Netcdf { variable: selection.var.clone(), first }, input.bytes, &policy, host)
-    };
-    forge_kernels::climate_pca::run_with(payload, host, &SimdGemm::default(), &mut read)
+    let netcdf = Sandboxed { blobs: host.shard_blobs().cloned(), policy: super::policy_of(host) };
+    volume_files::run(payload, host, &|payload, host| forge_kernels::climate_pca::run(payload, host, &netcdf))
 }
 
-/// Extracts one slab (a range of samples) of a NetCDF variable. Each slab is a separate run in the sandbox, so that
-/// scratch space and time are bounded without knowing the variable's size.
-fn read_slab(
-    scratch: &Scratch,
-    action: Action,
-    file_bytes: u64,
-    policy: &SandboxPolicy,
-    host: &mut dyn Host,
-) -> Result<(Source, Vec<u8>), Stop> {
-    let limits = Limits::new(host.resources(), SLAB_TIME + Duration::from_secs(file_bytes / READ_RATE_MIN));
-    let sandbox = runner::sandbox(scratch.base(), policy)?;
-    sandbox.run(action, scratch, limits, &mut || host.progress(0, 1))?;
-    check_answer(scratch)?;
-    let source = decode::<Source>(&scratch.read(SOURCE)?);
-    let slab = scratch.read(SLAB)?;
-    for name in [SOURCE, SLAB] {
-        scratch.remove(name);
+/// Parses each file in a sandbox of its own.
+struct Sandboxed {
+    blobs: Option<ShardBlobs>,
+    policy: Arc<SandboxPolicy>,
+}
+
+impl Netcdf for Sandboxed {
+    fn describe(&self, input: &Input, selection: &Selection, host: &mut dyn Host) -> Result<(Source, Storage), Stop> {
+        let mut scratch = Scratch::with_blobs(self.blobs.as_ref(), host.resources())?;
+        self.parse(input, selection, &mut scratch, host)?;
+        check_answer(&scratch)?;
+        let is_valid = |(source, storage): &(Source, Storage)| {
+            source.grid.is_consistent()
+                && source.contents.is_consistent()
+                && source.annotations.is_consistent(&source.grid, source.contents.samples)
+                && storage.is_consistent(&source.contents, &source.grid.canonical())
+                && storage.fits(input.bytes)
+        };
+        let description = decode(&scratch.read(DESCRIPTION)?).filter(is_valid);
+        Ok(description.ok_or_else(|| unreadable("the variable's metadata contradicts its data"))?)
     }
-    let is_valid = |source: &Source| {
-        source.grid.is_consistent()
-            && source.contents.is_consistent()
-            && source.annotations.is_consistent(&source.grid, source.contents.samples)
-            && source.sample_values().is_multiple_of(source.runs)
-            && source.version_stride.is_none_or(|stride| source.grid.points().is_multiple_of(stride))
-            && !slab.is_empty()
-            && (slab.len() as u64).is_multiple_of(source.sample_bytes())
-    };
-    Ok((source.filter(is_valid).ok_or_else(|| unreadable("the variable's metadata contradicts its data"))?, slab))
+
+    fn unfilter(
+        &self,
+        filter: &Filter,
+        chunk: &[u8],
+        value_bytes: usize,
+        bytes_max: usize,
+        out: &mut Vec<u8>,
+    ) -> Result<(), Fault> {
+        netcdf::unfilter(filter, chunk, value_bytes, bytes_max, out).map_err(netcdf::to_job_fault)
+    }
+}
+
+impl Sandboxed {
+    /// Runs the reader in `scratch`. Another thread watches it, while this one answers its requests for bytes.
+    fn parse(
+        &self,
+        input: &Input,
+        selection: &Selection,
+        scratch: &mut Scratch,
+        host: &mut dyn Host,
+    ) -> Result<(), Stop> {
+        let limits = Limits::new(host.resources(), PARSE_TIME + Duration::from_secs(input.bytes / READ_RATE_MIN));
+        let sandbox = runner::sandbox(scratch.base(), &self.policy)?;
+        let action = Action::Netcdf { variable: selection.var.clone(), file_bytes: input.bytes };
+        let unavailable =
+            |error| Stop::failed(FailureCode::SandboxUnavailable, format!("cannot start the NetCDF reader: {error}"));
+        let (ours, theirs) = UnixStream::pair().map_err(unavailable)?;
+        let is_abandoned = &AtomicBool::new(false);
+        let watch = move || {
+            let mut tick = || if is_abandoned.load(Ordering::Relaxed) { Err(Stop::Cancelled) } else { Ok(()) };
+            sandbox.run_with(action, Some(theirs.into()), scratch, limits, &mut tick)
+        };
+        std::thread::scope(|scope| {
+            let watcher = std::thread::Builder::new().spawn_scoped(scope, watch).map_err(unavailable)?;
+            let served = netcdf::serve(ours, &input.blob, host);
+            is_abandoned.store(served.is_err(), Ordering::Relaxed);
+            let ended = watcher.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+            served.and(ended).map(drop)
+        })
+    }
 }
 
 /// Reads the [`Answer`] that the sandboxed NetCDF reader printed before it exited, and returns any failure that it

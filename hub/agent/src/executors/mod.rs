@@ -13,6 +13,7 @@ pub mod null;
 pub mod python;
 mod registry;
 mod secrets;
+mod volume_files;
 mod volumes;
 
 pub use environments::micromamba;
@@ -37,7 +38,7 @@ pub type Kernel = fn(&[u8], &mut dyn AgentHost) -> Result<Vec<u8>, Stop>;
 pub const BUILT_IN: [(&str, Kernel); 6] = [
     ("null", null::run),
     ("monte_carlo", monte_carlo::run),
-    ("blas", |payload, host| forge_kernels::blas::run(payload, host)),
+    ("blas", |payload, host| volume_files::run(payload, host, &forge_kernels::blas::run)),
     ("ffmpeg", ffmpeg::run),
     ("climate_pca", climate_pca::run),
     ("cat_model", |payload, host| forge_kernels::cat_model::run(payload, host)),
@@ -145,7 +146,7 @@ mod tests {
         let adapter = Registry.newest("monte_carlo").expect("built-in kind");
         let spec = serde_json::json!({"model": "pi", "samples": samples, "seed": 1});
         let spec = adapter.check_spec(&spec, None).expect("valid spec").spec;
-        let hints = PlanHints { shard_cells: Some(samples), cpus: 1, has_gpus: false };
+        let hints = PlanHints { shard_cells: Some(samples), cpus: 1, ..PlanHints::default() };
         let plan = adapter.plan(&JobProgress::new(&spec), hints, &NoBlobs).expect("planning needs no blobs");
         adapter.payload(&spec, &plan.body, 0)
     }

@@ -2,13 +2,14 @@
 //! ones are.
 
 use super::secrets::{offered, split_project};
-use crate::attempt::Attempt;
+use crate::attempt::{Attempt, VolumeFolders};
 use crate::machine::Finding;
 use crate::machine::mounts::{self, Location, Unavailable};
 use crate::runner::writable::{can_be_redirected, exposed_software};
 use crate::runner::{Mount, NOBODY, SandboxPolicy, readable};
-use forge_event::FailureCode;
+use forge_contract::adapter::Fault;
 use forge_event::limits::{NAME_BYTES_MAX, WORDS_MAX};
+use forge_event::{CommandConsent, Digest, FailureCode, ProjectId};
 use forge_kernels::host::Stop;
 use forge_tasks::command::{WRITABLE, is_volume_name};
 use rustix::fs::{Access, access};
@@ -207,13 +208,25 @@ impl Volumes {
     pub(crate) fn select(&self, wanted: &[String], attempt: &Attempt) -> Result<Vec<Volume>, Stop> {
         let find = |wanted: &String| {
             let volume = offered(&self.available(), wanted, attempt).cloned();
-            volume.filter(Volume::is_unchanged).ok_or_else(|| {
-                let detail = format!("the volume `{wanted}` is not available on this agent");
-                Stop::failed(FailureCode::VolumeNotProvided, detail)
-            })
+            volume.filter(Volume::is_unchanged).ok_or_else(|| not_provided(wanted).into())
         };
         wanted.iter().map(find).collect()
     }
+}
+
+impl VolumeFolders for Volumes {
+    fn folder(&self, wanted: &str, project: ProjectId, project_name: &Digest) -> Option<String> {
+        let is_offered = |(entry, name): &(String, String)| {
+            let project_name = if Digest::of(entry.as_bytes()) == *project_name { entry } else { "" };
+            name == wanted && CommandConsent::is_entry_for(entry, project, project_name)
+        };
+        let volume = self.available().iter().find(|(key, _)| is_offered(key)).map(|(_, volume)| volume.clone());
+        volume.filter(Volume::is_unchanged).map(|volume| volume.mount.source)
+    }
+}
+
+pub(super) fn not_provided(volume: &str) -> Fault {
+    Fault::new(FailureCode::VolumeNotProvided, format!("the volume `{volume}` is not available on this agent"))
 }
 
 impl Volume {

@@ -38,7 +38,10 @@ pub fn main() -> io::Result<()> {
         let (order, channel) = message::receive_order(&supervisor)?;
         let report = match order.action {
             Action::Probe => Report::last(End::Exited(0)),
-            Action::Netcdf { variable, first } => Report::last(End::Exited(netcdf::main(variable.as_deref(), first))),
+            Action::Netcdf { variable, file_bytes } => {
+                let channel = channel.expect("this order comes with a socket");
+                Report::last(End::Exited(netcdf::main(variable.as_deref(), file_bytes, channel)))
+            }
             Action::Unpack { layer_count } => Report::last(End::Exited(super::layers::main(layer_count))),
             Action::Exec(program) => run(&program, channel, &profile, &is_signalled)?,
         };

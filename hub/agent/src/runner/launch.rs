@@ -11,6 +11,7 @@ use forge_event::{FailureCode, Resources};
 use forge_kernels::host::Stop;
 use rustix::process::Signal;
 use std::io;
+use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -111,6 +112,18 @@ impl Sandbox {
         action: Action,
         scratch: &Scratch,
         limits: Limits,
+        tick: &mut dyn FnMut() -> Result<(), Stop>,
+    ) -> Result<i32, Stop> {
+        self.run_with(action, None, scratch, limits, tick)
+    }
+
+    /// Like [`Sandbox::run`], with the socket that [`Action::Netcdf`] needs.
+    pub(crate) fn run_with(
+        &self,
+        action: Action,
+        channel: Option<OwnedFd>,
+        scratch: &Scratch,
+        limits: Limits,
         mut tick: &mut dyn FnMut() -> Result<(), Stop>,
     ) -> Result<i32, Stop> {
         let wanted = match &action {
@@ -131,7 +144,7 @@ impl Sandbox {
         let files = [scratch.create(STDOUT)?, scratch.create(LOG)?];
         let mut runner = Runner::start(&self.program, scratch.base(), &profile, Some(files), &mut tick)?;
         let order = Order { action, input_bytes: 0, is_worker: false };
-        outcome(runner.run(&order, &mut tick)?.end, &order.action, limits)
+        outcome(runner.run(&order, channel, &mut tick)?.end, &order.action, limits)
     }
 }
 

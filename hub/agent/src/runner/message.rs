@@ -328,7 +328,7 @@ pub fn receive_order(socket: &UnixStream) -> io::Result<(Order, Option<OwnedFd>)
             break order;
         }
     };
-    if !order.is_worker {
+    if !order.is_worker && !matches!(order.action, Action::Netcdf { .. }) {
         return Ok((order, None));
     }
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
@@ -338,9 +338,8 @@ pub fn receive_order(socket: &UnixStream) -> io::Result<(Order, Option<OwnedFd>)
         RecvAncillaryMessage::ScmRights(mut files) => files.next(),
         _ => None,
     });
-    let channel = channel.ok_or_else(|| {
-        io::Error::other("the request to start a Python worker reached the sandbox without the worker's socket")
-    })?;
+    let channel = channel
+        .ok_or_else(|| io::Error::other("the request to start a task reached the sandbox without the task's socket"))?;
     fcntl_setfd(&channel, FdFlags::CLOEXEC)?;
     Ok((order, Some(channel)))
 }

@@ -51,6 +51,7 @@ pub(crate) use input_space::InputSpace;
 pub use launch::{LOG, STDOUT, Sandbox};
 pub(crate) use message::{End, HomeCache, Mount, NOBODY, Report, USER, Usage};
 pub use mode::{SandboxMode, findings as sandbox_findings};
+pub(crate) use platform::become_nobody;
 pub use policy::SandboxPolicy;
 pub(crate) use process::{Observer, killed};
 pub(crate) use request::on_path;

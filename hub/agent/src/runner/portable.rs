@@ -20,6 +20,11 @@ pub fn confine(_: &Profile) -> io::Result<()> {
     std::env::set_current_dir(WORK)
 }
 
+/// Always fails, because a single thread cannot change its user on this platform.
+pub fn become_nobody() -> rustix::io::Result<()> {
+    Err(rustix::io::Errno::PERM)
+}
+
 /// Always returns `false`. A task's orphaned processes cannot be found on this platform, so a runner is never reused.
 pub fn is_clean(_: &Profile) -> bool {
     false

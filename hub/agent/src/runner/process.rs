@@ -140,9 +140,14 @@ impl Runner {
         !self.is_reaped
     }
 
-    /// Runs a task. None of its processes is left when this returns.
-    pub fn run(&mut self, order: &Order, observer: &mut dyn Observer) -> Result<Report, Stop> {
-        let report = self.exchange(order, observer);
+    /// Runs a task. None of its processes is left when this returns. `channel` is the socket that the task needs, if any.
+    pub fn run(
+        &mut self,
+        order: &Order,
+        channel: Option<OwnedFd>,
+        observer: &mut dyn Observer,
+    ) -> Result<Report, Stop> {
+        let report = self.exchange(order, channel, observer);
         if self.is_terminating || !report.as_ref().is_ok_and(|report| report.is_reusable) {
             self.stop();
         }
@@ -165,11 +170,16 @@ impl Runner {
 
     /// Sends the order to start a task, and waits for the report that it has ended. Meanwhile, it passes the task's
     /// output and usage to `observer`, and forwards the observer's requests to stop the task or extend its time limit.
-    fn exchange(&mut self, order: &Order, observer: &mut dyn Observer) -> Result<Report, Stop> {
+    fn exchange(
+        &mut self,
+        order: &Order,
+        channel: Option<OwnedFd>,
+        observer: &mut dyn Observer,
+    ) -> Result<Report, Stop> {
         self.backoff.note_activity();
         // Python workers do not use this method. Here, `is_worker` marks an interactive command, which needs our stdin.
-        let stdin = if order.is_worker { Some(forward_stdin().map_err(lost)?) } else { None };
-        message::send_order(&self.socket, order, stdin).map_err(lost)?;
+        let channel = if order.is_worker { Some(forward_stdin().map_err(lost)?) } else { channel };
+        message::send_order(&self.socket, order, channel).map_err(lost)?;
         let mut extra_time = Duration::ZERO;
         let mut total = Usage::default();
         // When to next ask the supervisor for the task's resource usage. It is `None` while such a request is

@@ -102,10 +102,10 @@ pub enum Action {
     /// Does nothing, and exits once the sandbox has been set up. This tests whether an isolation level works.
     Probe,
     Exec(ProcessSpec),
-    /// Extracts some consecutive samples of a variable from a NetCDF file, starting at sample `first`.
+    /// Describes a variable of a NetCDF file, which it reads through the order's socket.
     Netcdf {
         variable: Option<String>,
-        first: u64,
+        file_bytes: u64,
     },
     /// Unpacks the layers of a container image.
     Unpack {

@@ -438,7 +438,7 @@ impl Workspace {
         // An interactive command is marked as a worker, because the runner gives a standard input only to workers.
         let is_worker = self.profile.commands.as_ref().is_some_and(|commands| commands.is_interactive);
         let order = Order { action, input_bytes: self.own_input_bytes, is_worker };
-        self.runner(observer)?.run(&order, observer)
+        self.runner(observer)?.run(&order, None, observer)
     }
 
     /// Returns the working directory. A task controls its contents, so access them only through [`tree`].

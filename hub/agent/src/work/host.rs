@@ -4,11 +4,12 @@ use super::report::Report;
 use crate::accelerators::Accelerators;
 use crate::attempt::{AgentHost, Attempt, Placement, Shutdown};
 use crate::blobs::ShardBlobs;
+use crate::executors::Volumes;
 use crate::runner::SandboxPolicy;
 use forge_contract::adapter::{Blobs, NoBlobs};
 use forge_event::limits::CHECKPOINT_STEPS_MAX;
-use forge_event::{LeaseId, Resources};
-use forge_kernels::host::{Host, Stop};
+use forge_event::{Digest, LeaseId, Resources};
+use forge_kernels::host::{Host, Kept, Stop};
 use forge_protocol::TaskTerms;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
@@ -23,6 +24,14 @@ pub(crate) struct ShardHost {
     resources: Resources,
     attempt: Option<Arc<Attempt>>,
     checkpoints: Option<Checkpoints>,
+}
+
+/// What the agent's owner lets the shards of built-in kinds use.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Equipment {
+    pub policy: Arc<SandboxPolicy>,
+    pub accelerators: Arc<Accelerators>,
+    pub volumes: Volumes,
 }
 
 /// Sends a shard's checkpoints.
@@ -50,13 +59,13 @@ impl ShardHost {
         checkpoints: Checkpoints,
         terms: Option<TaskTerms>,
         shutdown: Shutdown,
-        policy: Arc<SandboxPolicy>,
-        accelerators: Arc<Accelerators>,
+        equipment: Equipment,
     ) -> ShardHost {
         let cancelled = Arc::<AtomicBool>::default();
         let blobs = blobs.map(|blobs| blobs.cancelled_by(cancelled.clone()));
         let attempt = Attempt::new(checkpoints.lease, blobs).placed(placement).with_terms(terms, shutdown);
-        let attempt = Some(Arc::new(attempt.with_policy(policy).with_accelerators(accelerators)));
+        let Equipment { policy, accelerators, volumes } = equipment;
+        let attempt = Some(Arc::new(attempt.with_policy(policy).with_accelerators(accelerators).with_volumes(volumes)));
         ShardHost { cancelled, progress_permille: Arc::default(), resources, attempt, checkpoints: Some(checkpoints) }
     }
 
@@ -110,6 +119,16 @@ impl Host for ShardHost {
 
     fn resources(&self) -> Resources {
         self.resources
+    }
+
+    fn kept(&self, key: &Digest) -> Option<Kept> {
+        self.attempt()?.blobs()?.kept_value(key)
+    }
+
+    fn keep(&self, key: Digest, source: Digest, value: Kept, bytes: u64) {
+        if let Some(blobs) = self.attempt().and_then(Attempt::blobs) {
+            blobs.keep_value(key, source, value, bytes);
+        }
     }
 
     /// True once the interval has elapsed and enough cells are complete for the hub to accept another checkpoint.

@@ -11,7 +11,6 @@ mod shortages;
 #[cfg(test)]
 mod tests;
 
-use crate::accelerators::Accelerators;
 use crate::attempt::{AgentHost, Attempt, Placement, REPORTED_AGE_MIN, Shutdown, Trigger};
 use crate::blobs::{Blobs, ShardBlobs};
 use crate::data_dir::running_file::RunningFile;
@@ -28,7 +27,7 @@ use forge_protocol::message::WorkerGroup;
 use forge_protocol::{Assign, AttemptOutcome, RunQueue, TaskSample};
 use forge_tasks::command::{Outcome, TaskResult};
 use futures::future::BoxFuture;
-use host::{Checkpoints, ShardHost};
+use host::{Checkpoints, Equipment, ShardHost};
 use pool::{Pool, ReadyShard};
 use prefetch::Prefetch;
 use report::{Computed, Report};
@@ -43,8 +42,7 @@ const SHUTTING_DOWN: &str = "the agent was shutting down";
 /// The shards that an agent has accepted. They keep running while the agent reconnects.
 pub(crate) struct Work {
     registry: Arc<Registry>,
-    policy: Arc<SandboxPolicy>,
-    pub accelerators: Arc<Accelerators>,
+    pub equipment: Equipment,
     /// The cluster's incarnation, which changes with each recovery or restore, when this agent last connected.
     pub incarnation: EventIndex,
     pool: Pool,
@@ -98,8 +96,7 @@ impl Work {
         let (report_sender, reports) = mpsc::channel(PRESENTED_MAX);
         Work {
             registry: Arc::new(registry),
-            policy: Arc::new(policy),
-            accelerators: Arc::default(),
+            equipment: Equipment { policy: Arc::new(policy), ..Equipment::default() },
             incarnation: EventIndex::default(),
             pool,
             kinds,
@@ -517,6 +514,7 @@ impl Work {
             self.running_file.add(assign.lease);
             let executor = self.registry.find(&assign.kind, assign.adapter_version).expect("checked in `start`");
             let gpus = assign.gpus();
+            self.blobs.kept.set_free_bytes(self.queue.free().memory_bytes);
             let blobs = assign
                 .blobs
                 .map(|access| ShardBlobs::new(self.blobs.clone(), access).of_job(assign.project, assign.lease.job));
@@ -535,8 +533,7 @@ impl Work {
                 checkpoints,
                 assign.task,
                 self.shutdown.clone(),
-                self.policy.clone(),
-                self.accelerators.clone(),
+                self.equipment.clone(),
             );
             self.running.insert(assign.lease, host.clone());
             self.pool.submit(ReadyShard {

@@ -118,16 +118,16 @@ async fn task_keeps_built_in_shards_off_its_gpu_while_it_runs() {
         is_nvidia: true,
         worker_program: Err("no shard runs"),
     };
-    work.accelerators.replace((0..2).map(gpu), &Default::default());
+    work.equipment.accelerators.replace((0..2).map(gpu), &Default::default());
     let lease = LeaseId { job: JobId(1), shard: 0, attempt: 1 };
     let terms = TaskTerms { gpus: forge_event::GpuSet(0b10), ..TaskTerms::default() };
     assert_eq!(work.start(Assign { task: Some(terms), ..task(lease) }), None);
 
     let mut claimed = Vec::new();
-    executor.meet(|| claimed = work.accelerators.claimed());
+    executor.meet(|| claimed = work.equipment.accelerators.claimed());
     executor.meet(|| ());
     next_failure(&mut work).await;
-    assert_eq!([claimed, work.accelerators.claimed()], [[false, true], [false, false]]);
+    assert_eq!([claimed, work.equipment.accelerators.claimed()], [[false, true], [false, false]]);
 }
 
 /// An executor that starts its program in place if the payload is not empty, and then fails with a full disk.

@@ -102,7 +102,7 @@ pub fn describe(kind: &str) -> Option<Kind> {
 
 fn takes_blob(value: &Type) -> bool {
     match value {
-        Type::Blob => true,
+        Type::Blob | Type::File => true,
         Type::List(inner, _) => takes_blob(inner),
         Type::AnyOf(types) => types.iter().any(takes_blob),
         _ => false,
@@ -214,7 +214,7 @@ pub fn placeholder(value: &Type) -> String {
     match value {
         Type::List(item, _) if matches!(**item, Type::Object(_) | Type::Choice(_) | Type::List(..)) => "JSON".into(),
         Type::List(item, _) => format!("{},...", placeholder(item)),
-        Type::Blob => "@FILE".into(),
+        Type::Blob | Type::File => "@FILE".into(),
         Type::Integer(_) | Type::Seed => "INTEGER".into(),
         Type::Number { .. } => "NUMBER".into(),
         Type::Boolean => "true|false".into(),

@@ -238,6 +238,7 @@ fn type_and_limits(value: &Type) -> (String, String) {
             (words.iter().map(|word| format!("`{word}`")).collect::<Vec<_>>().join(" "), String::new())
         }
         Type::Blob => plain("blob"),
+        Type::File => plain("blob or volume file"),
         Type::List(items, count) => {
             let (kind, limits) = type_and_limits(items);
             let items = match (*count.start(), *count.end()) {

@@ -54,8 +54,8 @@ impl Syntax {
         match &field.value {
             _ if field.is_duration() => Syntax::Duration,
             Type::Integer(_) if field.unit == "bytes" => Syntax::Bytes,
-            Type::Blob => Syntax::Blob,
-            Type::List(items, _) if matches!(**items, Type::Blob) => Syntax::Blobs,
+            Type::Blob | Type::File => Syntax::Blob,
+            Type::List(items, _) if matches!(**items, Type::Blob | Type::File) => Syntax::Blobs,
             Type::List(items, _) if is_text(items) => Syntax::TextList,
             Type::List(items, _) if is_number(items) => Syntax::NumberList,
             Type::Map(entries) if is_text(&entries.value) => Syntax::Pairs,

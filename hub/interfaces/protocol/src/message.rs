@@ -330,8 +330,9 @@ pub struct BlobAccess {
     pub ca: Option<String>,
     /// Inputs: `GET {base}/v1/blobs/{digest}?{query}`.
     pub read: Vec<BlobGrant>,
-    /// Query string for `GET` and `HEAD` of any blob that the job holds. It is set only for tasks. For a task, `read`
-    /// therefore lists at most a few small blobs, which the agent should fetch right away.
+    /// Query string for `GET` and `HEAD` of any blob that the job holds. It is always set for a task, whose `read`
+    /// therefore lists at most a few small blobs, which the agent should fetch right away. A shard of a built-in kind
+    /// has it if it may read any of the job's input files, and it then covers only those.
     pub read_query: Option<String>,
     /// Query string for uploading outputs: `PUT {base}/v1/blobs/{digest}?{write_query}`. The shard limits their
     /// number and total size.

@@ -39,8 +39,8 @@ _INLINE_FIELDS = ("covariance", "rates")
 _SAMPLING_FIELDS = (
     "samples", "seed", "stream", "antithetic", "outputs", "hist", "quantiles", "exact_tail", "strict", "waive",
 )  # fmt: skip
-#: What the hub resolves itself: a blob, another job's output file, or the latitudes of NetCDF files.
-_REFERENCE = re.compile(r"blake3:[0-9a-f]{64}|j\d+:.+|from_file")
+#: What is not uploaded: a blob, another job's output file, a file on a volume, or the latitudes of NetCDF files.
+_REFERENCE = re.compile(r"blake3:[0-9a-f]{64}|j\d+:.+|volume:.+|from_file")
 
 
 class BuiltinJob(Job[T]):

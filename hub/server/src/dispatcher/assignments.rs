@@ -288,13 +288,14 @@ fn blob_access(
             read.push(BlobGrant { digest, bytes, query: write_query.clone() });
         }
     }
-    Some(BlobAccess {
-        bases: nodes.into_iter().map(|(_, base)| base).collect(),
-        ca,
-        read,
-        read_query: job.has_tasks.then(|| write_query.clone()),
-        write_query,
-    })
+    let read_query = if job.has_tasks {
+        Some(write_query.clone())
+    } else if job.adapter.reads_any_input(&job.spec, plan) {
+        Some(blobs.sign(&grant(Operation::Inputs, 0), &Digest::default()))
+    } else {
+        None
+    };
+    Some(BlobAccess { bases: nodes.into_iter().map(|(_, base)| base).collect(), ca, read, read_query, write_query })
 }
 
 /// The checks on a result that need to read blobs.

@@ -132,9 +132,10 @@ impl BlobRequest {
     /// Returns the blob, or `None` if the caller's project does not have it.
     pub fn blob(&self, digest: &Digest) -> Result<Option<Blob>, Problem> {
         let job = self.lease().map(|(_, lease)| lease.job);
+        let operation = self.grant.as_ref().map(|grant| grant.operation);
         // A task's signed URL is not tied to one blob, so restrict it to the blobs that its job may read.
         if let Some(job) = job
-            && self.grant.as_ref().is_some_and(|grant| grant.operation == Operation::Task)
+            && operation == Some(Operation::Task)
         {
             let bytes = records::blobs::bytes_of(&self.hub, Owner::TasksOf(self.project, job), digest)?;
             return Ok(bytes.map(|bytes| Blob { bytes, ..Blob::default() }));
@@ -145,10 +146,12 @@ impl BlobRequest {
             let blobs = world.tenants.blobs();
             // A job's intermediate blobs are visible only to its agents.
             let is_own = job.is_some_and(|job| blobs.is_referenced_by(self.project, digest, job));
-            blobs
-                .get(self.project, digest)
-                .filter(|blob| is_own || blob.is_visible() || blob.is_private_to(user))
-                .cloned()
+            let may_read = |blob: &&Blob| match operation {
+                // This URL is not tied to one blob either. It must not reveal what other agents have uploaded.
+                Some(Operation::Inputs) => is_own && blob.is_visible(),
+                _ => is_own || blob.is_visible() || blob.is_private_to(user),
+            };
+            blobs.get(self.project, digest).filter(may_read).cloned()
         }))
     }
 

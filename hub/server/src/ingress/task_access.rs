@@ -64,7 +64,7 @@ impl AccessCache {
 /// files at present.
 pub async fn check(rest: &RestState, request: &BlobRequest, digest: Digest) -> Result<(), Problem> {
     let Some((_, lease)) = request.lease() else { return Ok(()) };
-    // A shard of a built-in kind gets a separate signed URL for each of its blobs, so it needs no further check.
+    // The signed URLs of a built-in shard say exactly what it may read, so it needs no further check.
     if request.grant.as_ref().is_some_and(|grant| grant.operation != Operation::Task) {
         return Ok(());
     }

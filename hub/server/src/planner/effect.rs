@@ -7,7 +7,9 @@ use crate::handle::Hub;
 use crate::records;
 use crate::storage::blobs::{BlobStore, View};
 use forge_api::text;
-use forge_event::{Digest, EffectFailed, EffectFailure, EffectId, Fact, JobId, JobInputsListed, ProjectId, limits};
+use forge_event::{
+    Digest, EffectFailed, EffectFailure, EffectId, Fact, JobId, JobInputsListed, ProjectId, Runs, limits,
+};
 use forge_projections::adapter::{Adapter, Blobs, FinishedStage, JobProgress, MemoryCause};
 use tokio::runtime::Handle;
 
@@ -116,11 +118,19 @@ pub(super) fn with_adapter<R>(
         accumulators.push(decoded.ok_or(EffectFailure::JobUnreadable)?);
     }
 
-    let stages = stages.iter().zip(&accumulators).map(|((stage, _), accumulator)| FinishedStage {
+    let finished = stages.iter().zip(&accumulators).map(|((stage, _), accumulator)| FinishedStage {
         plan: &stage.plan_body,
         shard_count: stage.shards.count(),
         accumulator: accumulator.as_ref(),
     });
-    let progress = JobProgress { spec: &submitted.spec, stages: &stages.collect::<Vec<_>>() };
-    call(adapter, &progress, blobs)
+    let progress = JobProgress { spec: &submitted.spec, stages: &finished.collect::<Vec<_>>() };
+    call(adapter, &progress, blobs).map_err(|failure| match failure {
+        // The adapter numbers the shards without those of discarded stages.
+        EffectFailure::WrongOutput(suspects) => {
+            let shards = stages.iter().flat_map(|(stage, _)| stage.shards.first..=stage.shards.last);
+            let suspects = (0..).zip(shards).filter(|(number, _)| suspects.contains(*number));
+            EffectFailure::WrongOutput(Runs::ascending(suspects.map(|(_, shard)| shard)))
+        }
+        other => other,
+    })
 }

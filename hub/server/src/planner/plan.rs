@@ -12,19 +12,17 @@ use forge_projections::adapter::Plan;
 /// # Errors
 /// A failure that becomes the job's `error`.
 pub fn run(context: Context<'_>, job: JobId, stage: u16, try_number: u8) -> Result<Fact, EffectFailure> {
-    let found = context.hub.read(|world| {
-        let record = world.jobs.get(job)?;
-        Some((record.shard_count, world.plan_hints(&record.submitted)))
-    });
-    // The defaults are never used: for an unknown job, `with_adapter` fails below.
-    let (first_shard, hints) = found.unwrap_or_default();
-    let submitted = context.hub.read(|world| world.jobs.get(job).map(|job| job.submitted.clone()));
-    let plan = with_adapter(context, job, |adapter, progress, blobs| match adapter.tasks().zip(submitted.as_ref()) {
-        None => Ok(adapter.plan(progress, hints, blobs)?),
-        Some((tasks, submitted)) => plan_tasks(context.hub, tasks, submitted, blobs),
+    let found = context.hub.read(|world| world.jobs.get(job).map(|job| (job.shard_count, job.submitted.clone())));
+    let (first_shard, submitted) = found.ok_or(EffectFailure::JobUnreadable)?;
+    let plan = with_adapter(context, job, |adapter, progress, blobs| match adapter.tasks() {
+        Some(tasks) => plan_tasks(context.hub, tasks, &submitted, blobs),
+        None => {
+            let hints = context.hub.read(|world| world.plan_hints(&submitted, adapter));
+            Ok(adapter.plan(progress, hints, blobs)?)
+        }
     })?;
     let shards = shards(&plan, first_shard)?;
-    if let Some(submitted) = submitted.filter(|_| stage == 0) {
+    if stage == 0 {
         let mut lineage = lineage::of_inputs(context.hub, &submitted)?;
         super::reuse::record(context, job, &plan, &mut lineage)?;
         super::resumption::record(context, job, &mut lineage)?;

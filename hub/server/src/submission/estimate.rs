@@ -101,6 +101,10 @@ pub fn of(world: &World, validated: &Validated, plan: &FirstStage, later: &[Late
     }
     warnings.extend(plan_warnings(&adapter.metadata(&fact.spec, &[&plan.body])));
     warnings.extend(credit_warnings(world, fact, cost_to_start, expected_cost));
+    let is_size_known = plan.last || !later.is_empty();
+    if !is_size_known {
+        warnings.push("the cost and the duration are unknown until an agent has opened the input files".into());
+    }
     let limit = fact.limits.max_credits();
     // Only a single stage at a fixed price has a known total. Otherwise, the job's credit limit is the upper bound.
     let high = if plan.last && metering.is_none() {
@@ -128,7 +132,7 @@ pub fn of(world: &World, validated: &Validated, plan: &FirstStage, later: &[Late
             metered,
             unlimited: world.is_unlimited(fact.project),
         },
-        eta: (metering.is_none() && concurrency > 0).then(|| eta(total_ns)),
+        eta: (metering.is_none() && concurrency > 0 && is_size_known).then(|| eta(total_ns)),
         capacity: Capacity {
             matching_agents: matching.len() as u64,
             concurrency,

@@ -107,7 +107,7 @@ fn shallowest(mut paths: Vec<String>) -> Vec<String> {
 pub async fn preview_plan(requester: &Requester, validated: &Validated) -> Result<Plan, Problem> {
     let adapter = validated.adapter;
     let spec = validated.fact.spec.clone();
-    let hints = requester.hub.read(|world| world.plan_hints(&validated.fact));
+    let hints = requester.hub.read(|world| world.plan_hints(&validated.fact, adapter));
     preview(requester, validated, move |blobs| adapter.plan(&JobProgress::new(&spec), hints, blobs)).await
 }
 

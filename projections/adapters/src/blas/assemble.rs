@@ -19,7 +19,7 @@ const BUFFER_BYTES: u64 = 8 << 20;
 const SYMMETRIC_BUFFER_BYTES: u64 = 64 << 20;
 /// Estimated memory for keeping track of one tile while the output is assembled.
 const TILE_BYTES: u64 = 256;
-const OUTPUT: MemoryCause = MemoryCause { pointer: "/spec/A", fix: "split the matrices across several jobs" };
+pub const OUTPUT: MemoryCause = MemoryCause { pointer: "/spec/A", fix: "split the matrices across several jobs" };
 
 /// How to fill the part of a matrix to the right of its computed tiles, if only the lower triangle was computed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -36,10 +36,14 @@ pub struct Band {
     pub tiles: Vec<(Digest, Range<u64>)>,
 }
 
-/// Returns the digests of the tiles that a finished stage has computed, in shard order.
-pub fn tiles_of(stage: &FinishedStage<'_>) -> Vec<Digest> {
-    let blob = |result: &[u8]| decode::<TileResult>(result).expect("stored results passed their checks").blob;
-    ShardResults::of(stage).parts().map(blob).collect()
+/// Returns the results of a finished stage, in shard order.
+pub fn results_of(stage: &FinishedStage<'_>) -> Vec<TileResult> {
+    ShardResults::of(stage).parts().map(|result| decode(result).expect("stored results passed their checks")).collect()
+}
+
+/// Returns the blob that each shard of a finished stage has stored first.
+pub fn blobs_of(stage: &FinishedStage<'_>) -> Vec<Digest> {
+    results_of(stage).into_iter().map(|result| result.blob).collect()
 }
 
 /// Assembles the tiles of a matrix product into one `.npy` blob, and returns its digest and size. `tiles` must be in

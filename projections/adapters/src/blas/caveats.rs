@@ -5,120 +5,19 @@
 
 use super::factor::Conditioning;
 use super::freivalds::Findings;
-use super::gemm::{length, pieces};
 use super::payload::Product;
+use super::scans::{EntryStatistics, Scans};
 use super::spec::dtype_name;
 use super::view::MatrixView;
 use crate::npy::Dtype;
 use alloc::format;
-use alloc::string::String;
 use alloc::vec::Vec;
 use forge_contract::adapter::{Blobs, Fault};
 use forge_event::FailureCode;
-use forge_spec::faults::FileFault;
-use forge_spec::results::format::counted;
 
-/// Side length of the square blocks in which a matrix's upper and lower triangles are compared for symmetry.
-const BLOCK_SIDE: u64 = 512;
 /// A matrix gets an ill-conditioning warning if solving with its Cholesky factor can be expected to have a relative
 /// error above this value.
 const SOLVE_ERROR_MAX: f64 = 1e-3;
-
-/// The result of scanning an array for NaN and infinite entries, and for its largest entry.
-struct EntryStatistics {
-    non_finite: u64,
-    /// The matrix, row and column of the first non-finite entry, in row-major order.
-    first: [u64; 3],
-    /// The largest finite magnitude.
-    largest: f64,
-}
-
-impl EntryStatistics {
-    /// Scans every entry of an array.
-    fn of(view: MatrixView, blobs: &dyn Blobs) -> Result<EntryStatistics, Fault> {
-        let [count, rows, cols] = view.shape();
-        let mut reader = view.reader();
-        let mut statistics = EntryStatistics { non_finite: 0, first: [u64::MAX; 3], largest: 0.0 };
-        for matrix in 0..count {
-            reader.scan(matrix, [&(0..rows), &(0..cols)], blobs, &mut |run| {
-                for (offset, entry) in run.values.iter().enumerate() {
-                    if entry.is_finite() {
-                        statistics.largest = statistics.largest.max(entry.abs());
-                        continue;
-                    }
-                    let (row, col) =
-                        if run.is_column { (run.row + offset, run.col) } else { (run.row, run.col + offset) };
-                    statistics.first = statistics.first.min([matrix, row as u64, col as u64]);
-                    statistics.non_finite += 1;
-                }
-            })?;
-        }
-        Ok(statistics)
-    }
-
-    /// Describes the non-finite entries of the array `name`, if there are any.
-    fn text(&self, name: &str, view: MatrixView) -> Option<String> {
-        if self.non_finite == 0 {
-            return None;
-        }
-        let [matrix, row, col] = self.first;
-        let of_matrix = if view.shape()[0] > 1 { format!(" of matrix {matrix}") } else { String::new() };
-        let count = counted(self.non_finite, "NaN or infinite value");
-        Some(format!("{name} has {count} (the first at row {row}, column {col}{of_matrix})"))
-    }
-}
-
-/// Returns the fault to report for an operand that has NaN or infinite entries.
-///
-/// # Errors
-/// If the operand cannot be read.
-pub fn non_finite(name: &str, view: MatrixView, blobs: &dyn Blobs) -> Result<Option<FileFault>, Fault> {
-    let text = EntryStatistics::of(view, blobs)?.text(name, view);
-    Ok(text.map(|text| FileFault::new(FailureCode::NonFinite, text, "replace them, for example with numpy.nan_to_num")))
-}
-
-/// Returns a fault if an operand's upper triangle differs from its lower one by more than rounding in the file's
-/// precision explains. The computation reads only the lower triangle.
-///
-/// # Errors
-/// If the operand cannot be read.
-pub fn asymmetry(name: &str, view: MatrixView, blobs: &dyn Blobs) -> Result<Option<FileFault>, Fault> {
-    let Some(view) = view.both_triangles() else { return Ok(None) };
-    let tolerance = if Dtype::of(view.number) == Some(Dtype::F32) { 1e-4 } else { 1e-8 };
-    let mut lower = view.reader();
-    let mut upper = view.transpose().reader();
-    // The tolerance for an entry is scaled by the diagonal entries of its row and column. The entry's own size is no
-    // guide to its rounding error, because it may be the result of cancellation.
-    let mut scales = Vec::new();
-    for rows in pieces(0..view.shape()[1], BLOCK_SIDE) {
-        // The diagonal block comes first, because it supplies the scales that the blocks to its left need.
-        for cols in [rows.clone()].into_iter().chain(pieces(0..rows.start, BLOCK_SIDE)) {
-            let below = lower.block(0, [&rows, &cols], blobs)?;
-            let above = upper.block(0, [&rows, &cols], blobs)?;
-            let width = length(&cols) as usize;
-            if cols == rows {
-                scales.extend(below.iter().step_by(width + 1).map(|entry| libm::sqrt(entry.abs())));
-            }
-            for (offset, (x, y)) in below.iter().zip(&above).enumerate().filter(|(_, (x, y))| x != y) {
-                let row = rows.start as usize + offset / width;
-                let col = cols.start as usize + offset % width;
-                let is_close = (x - y).abs() <= tolerance * x.abs().max(scales[row] * scales[col]);
-                if col < row && !is_close && x.is_finite() {
-                    let detail = format!(
-                        "{name} is not symmetric: {name}[{row}, {col}] is {x:?}, but {name}[{col}, {row}] is {y:?}; \
-                         only the lower triangle is read"
-                    );
-                    return Ok(Some(FileFault::new(
-                        FailureCode::NotSymmetric,
-                        detail,
-                        "symmetrize it with (a + a.T) / 2",
-                    )));
-                }
-            }
-        }
-    }
-    Ok(None)
-}
 
 /// Returns the problems of a product. `operands` are the matrices that it read, by name.
 ///
@@ -129,6 +28,7 @@ pub fn of_product(
     operands: &[(&str, MatrixView)],
     output: MatrixView,
     findings: Findings,
+    scans: &Scans<'_>,
     blobs: &dyn Blobs,
 ) -> Result<Vec<Fault>, Fault> {
     let dtype = dtype_name(product.dtype);
@@ -138,7 +38,7 @@ pub fn of_product(
     // non-finite output.
     if findings.is_incomplete {
         for (name, view) in operands {
-            problems.extend(non_finite(name, *view, blobs)?.map(Fault::from));
+            problems.extend(scans.non_finite(name, *view)?.map(Fault::from));
         }
         if let Some(text) = EntryStatistics::of(output, blobs)?.text("the output", output) {
             let problem = if problems.is_empty() {
@@ -150,15 +50,20 @@ pub fn of_product(
         }
     }
     for (name, view) in operands {
-        problems.extend(asymmetry(name, *view, blobs)?.map(Fault::from));
+        problems.extend(scans.asymmetry(name, *view)?.map(Fault::from));
     }
-    let largest = |view| EntryStatistics::of(view, blobs).map(|statistics| statistics.largest);
+    // Returns the largest entries of A and of B. Without a B, A is multiplied by itself.
+    let largest_factors = || {
+        let factors = operands.iter().filter(|(name, _)| *name != "C");
+        let largest = factors.map(|(_, view)| Ok(scans.statistics(*view)?.largest));
+        let largest = largest.collect::<Result<Vec<f64>, Fault>>()?;
+        Ok::<_, Fault>([largest.first(), largest.last()].map(|largest| largest.copied().unwrap_or(0.0)))
+    };
     let mut has_underflow = findings.has_underflow;
     if !findings.is_nonzero && product.inner > 0 {
         // The output is all zeros. If that is because every product underflowed, the check underflowed too and noticed
         // nothing, so test whether even the operands' largest entries have a product that underflows.
-        let a = largest(product.a)?;
-        let b = largest(product.b)?;
+        let [a, b] = largest_factors()?;
         has_underflow |= a > 0.0 && b > 0.0 && a * b * product.alpha.abs().min(1.0) < f64::MIN_POSITIVE;
     }
     if has_underflow {
@@ -169,12 +74,11 @@ pub fn of_product(
     let exact_max = |dtype: Dtype| 2.0 / dtype.epsilon();
     let are_all_integers = operands.iter().all(|(_, view)| Dtype::of(view.number).is_none());
     if are_all_integers && findings.magnitude >= exact_max(product.dtype) {
-        if largest(output)? >= exact_max(Dtype::F64)
-            || largest(product.a)? * largest(product.b)? >= exact_max(Dtype::F64)
-        {
+        let largest = EntryStatistics::of(output, blobs)?.largest;
+        if largest >= exact_max(Dtype::F64) || largest_factors()?.iter().product::<f64>() >= exact_max(Dtype::F64) {
             let detail = "the operands are integers, but their product exceeds 2^53 and may be rounded";
             problems.push(Fault::new(FailureCode::InexactIntegers, detail));
-        } else if largest(output)? >= exact_max(product.dtype) {
+        } else if largest >= exact_max(product.dtype) {
             let detail = format!("the operands are integers, but their product exceeds 2^24 and may be rounded; {fix}");
             problems.push(Fault::new(FailureCode::InexactIntegers, detail));
         }
@@ -190,9 +94,9 @@ pub fn of_factor(
     a: MatrixView,
     dtype: Dtype,
     conditioning: Conditioning,
-    blobs: &dyn Blobs,
+    scans: &Scans<'_>,
 ) -> Result<Vec<Fault>, Fault> {
-    let mut problems = Vec::from_iter(asymmetry("A", a, blobs)?.map(Fault::from));
+    let mut problems = Vec::from_iter(scans.asymmetry("A", a)?.map(Fault::from));
     // The accuracy is limited by the less precise of the input and the output.
     let precision = Dtype::of(a.number).map_or(dtype, |input| input.min(dtype));
     if conditioning.condition_min * precision.epsilon() > SOLVE_ERROR_MAX {

@@ -6,9 +6,7 @@
 //!
 //! Source: A. Cline, C. Moler, G. Stewart and J. Wilkinson, *An Estimate for the Condition Number of a Matrix*, 1979.
 
-pub use super::gemm::transposed;
-
-use super::freivalds::dot;
+use super::probe::dot;
 use super::view::MatrixView;
 use alloc::vec::Vec;
 use forge_contract::adapter::{Blobs, Fault};

@@ -11,7 +11,7 @@ pub fn describe() -> Kind {
     let blob = "blake3:6437b3ac38465133ffb63b75273a8db548c558465d79db03fd359c6cd5bd9d85";
     Kind {
         name: "blas",
-        summary: "Dense linear algebra on matrices stored as `.npy` blobs:\n\n\
+        summary: "Dense linear algebra on matrices stored as `.npy` files:\n\n\
             - `gemm`: alpha·A·B + beta·C\n\
             - `syrk`: alpha·A·Aᵀ + beta·C\n\
             - `gemv`: alpha·A·b + beta·c, where `B` and `C` are vectors\n\
@@ -24,9 +24,9 @@ pub fn describe() -> Kind {
             with_default("transB", Type::Boolean, false, "Transpose B. Only valid for `gemm` and `gemm_batched`."),
             with_default("alpha", number(), 1.0, "Scalar multiplier of the product. Not valid for `cholesky`."),
             optional("beta", number(), "Scalar multiplier of C. Defaults to 1 if there is a `C`, and to 0 otherwise. Not valid for `cholesky`."),
-            required("A", Type::Blob, "First matrix."),
-            optional("B", Type::Blob, "Second matrix or vector. Required for `gemm`, `gemm_batched` and `gemv`; not valid otherwise."),
-            optional("C", Type::Blob, "Matrix or vector to add. Required if `beta` is nonzero."),
+            required("A", Type::File, "First matrix."),
+            optional("B", Type::File, "Second matrix or vector. Required for `gemm`, `gemm_batched` and `gemv`; not valid otherwise."),
+            optional("C", Type::File, "Matrix or vector to add. Required if `beta` is nonzero."),
             optional(
                 "tile",
                 list(Type::Integer(1..=TILE_SIDE_MAX), 2..=2),

@@ -2,7 +2,6 @@
 
 use super::cost::{nanoseconds, product_entry_ps};
 use super::gemm::length;
-use super::memory::{self, PANEL_ENTRIES_MAX};
 use super::payload::{Product, ProductTile, Tile};
 use super::spec::{Op, Spec};
 use alloc::format;
@@ -14,16 +13,18 @@ use serde::{Deserialize, Serialize};
 pub const TILES_MAX: u64 = 65_536;
 /// Maximum number of matrix entries in one tile.
 pub const TILE_ENTRIES_MAX: u64 = 1 << 23;
-/// Target run time per shard, in picoseconds.
-const SHARD_PS: u64 = 1_000_000_000_000;
+/// Target run time per shard, in picoseconds. It is long, because a larger tile reads less for each entry.
+const SHARD_PS: u64 = 8_000_000_000_000;
 /// The shortest run time per shard, in picoseconds, to which the planner shrinks shards in order to keep more CPUs
 /// busy.
 const SHARD_PS_MIN: u64 = 20_000_000_000;
-/// If a product takes at least this many nanoseconds but has only one tile, the job gets a warning that it cannot run
-/// in parallel.
-const PARALLEL_NS_MIN: u128 = 250_000_000;
 /// Maximum side of a square tile chosen by the planner.
-const SIDE_MAX: u64 = 2048;
+const SIDE_MAX: u64 = 2560;
+/// Maximum number of tiles that the planner puts along the shorter side of the output. Every row of tiles reads all of
+/// B, and every column all of A.
+const TILES_ACROSS_MAX: u64 = 16;
+/// A long tile reads its operands in panels of about this many entries.
+const LONG_PANEL_ENTRIES: u64 = 1 << 21;
 /// Minimum side of a tile chosen by the planner. A smaller tile spends more time reading its rows of A and columns of B
 /// than multiplying them.
 const SIDE_MIN: u64 = 256;
@@ -91,18 +92,6 @@ impl Grid {
         if self.lower_only { self.band_lengths().sum() } else { self.counts().iter().product() }
     }
 
-    /// Returns a warning if a slow product has only one tile, and so cannot run in parallel. An example is `Aᵀ·A` for a
-    /// tall, narrow matrix A.
-    pub fn serial_warning(&self) -> Option<&'static str> {
-        if self.tile_count() > 1 || self.costs().total() < PARALLEL_NS_MIN {
-            return None;
-        }
-        Some(
-            "this job cannot run in parallel, because its output is a single tile; set a smaller `tile`, or split the \
-             inner dimension across several jobs and add their results",
-        )
-    }
-
     /// Whether it takes the hub only milliseconds to check every tile in full.
     pub fn is_small(&self) -> bool {
         let [group, height, width] = self.tile_shape;
@@ -140,12 +129,8 @@ impl Grid {
             band = index / self.counts()[2];
             index_in_band = index % self.counts()[2];
         }
-        ProductTile { index, product: self.product, tile: self.tile(band, index_in_band) }
-    }
-
-    /// Returns an upper bound on an agent's memory for one tile.
-    pub fn kernel_bytes(&self) -> u64 {
-        memory::product_bytes(self.product.dtype, self.tile_shape, self.product.inner)
+        let tile = self.tile(band, index_in_band);
+        ProductTile { index, product: self.product, is_symmetric: self.lower_only && tile.rows == tile.cols, tile }
     }
 
     /// Returns the cost of each tile. For a symmetric output, only the lower triangle counts.
@@ -174,7 +159,7 @@ pub fn lower_entries(rows: &Range<u64>, cols: &Range<u64>) -> u64 {
     (up_to(rows.end) - up_to(rows.start)) as u64
 }
 
-/// Returns how many entries a tile should have. That is as many as take about a second to compute, or fewer if there
+/// Returns how many entries a tile should have. That is as many as take a few seconds to compute, or fewer if there
 /// would be too few tiles to keep the CPUs busy.
 fn target_entries(product: &Product, cpus: u32) -> u64 {
     let total = product.shape().iter().product::<u64>();
@@ -187,10 +172,10 @@ fn target_entries(product: &Product, cpus: u32) -> u64 {
 /// Chooses tiles of about `entries` entries that divide the output evenly, and are as square as it allows.
 fn choose_tile(product: &Product, entries: u64) -> [u64; 2] {
     let [_, rows, cols] = product.shape();
-    let side = entries.isqrt().max(SIDE_MIN);
+    let side = entries.isqrt().max(SIDE_MIN).max(rows.min(cols).div_ceil(TILES_ACROSS_MAX).min(SIDE_MAX));
     // A shard holds only a limited number of entries of A and B at a time, so the longer its tile, the less of the
     // inner dimension it can read at once. Cap the tile's length to keep those reads efficient.
-    let longest = PANEL_ENTRIES_MAX / (2 * product.inner.clamp(1, SIDE_MIN));
+    let longest = LONG_PANEL_ENTRIES / (2 * product.inner.clamp(1, SIDE_MIN));
     let tile_length = |length: u64, other_length: u64| {
         let wanted = (entries / other_length.min(side)).min(longest).max(side);
         // Keep the number of tiles, but even out their lengths.

@@ -3,13 +3,17 @@
 //! All arithmetic is in f64, whatever the types of the operands. A block of [`payload::SUM_TERMS`] terms starts as
 //! `s = +0` and is updated as `s = RN(s + a_ik·b_kj)` for ascending `k`, where `RN` rounds to nearest. The blocks are
 //! added in order, and the entry finishes as `RN(RN(alpha·sum) + RN(beta·c))`, rounded to the output's dtype. Each
-//! shard computes one tile of the output, and reads the client's files as they are.
+//! shard computes one tile of the output or, if the output is small, one slice of the inner dimension. It reads the
+//! client's files as they are.
 
 mod assemble;
 mod caveats;
+pub mod checks;
 pub mod cholesky;
 mod cost;
+mod document;
 pub mod factor;
+mod factor_check;
 pub(crate) mod fields;
 mod freivalds;
 pub mod gemm;
@@ -17,102 +21,76 @@ pub mod grid;
 pub mod memory;
 mod output;
 pub mod payload;
+mod probe;
 pub mod result;
+mod scans;
 mod shape;
+mod slices;
 pub mod spec;
+mod stage;
 mod verify;
 pub mod view;
 
-use crate::npy::Header;
+use crate::released::{self, Released};
 use crate::shard_results::{ENTRY_BYTES, ShardResults};
 use alloc::boxed::Box;
 use alloc::format;
 use alloc::vec::Vec;
-use cholesky::CholeskyStage;
-use factor::Conditioning;
 use forge_contract::adapter::{
-    self, Accumulator, Adapter, Blobs, CheckedSpec, ExecutionModel, Fault, FinishedStage, JobProgress, LaterStage,
-    Metadata, Plan, PlanHints, Reducer, Reliance, ShardCosts, SpecFault, UploadLimit,
+    self, Accumulator, Adapter, Blobs, CheckedSpec, ExecutionModel, Fault, JobProgress, LaterStage, Metadata, Plan,
+    PlanHints, Reducer, Reliance, ShardCosts, SpecFault, UploadLimit,
 };
 use forge_event::{Digest, FailureCode, Resources, ShardIndex};
 use forge_spec::canonical::{canonical, parse_checked};
 use forge_spec::encoding::{decode, encode};
 use forge_spec::faults::Faults;
 use forge_spec::json;
-use forge_spec::results::Document;
-use grid::Grid;
-use payload::{Payload, TileResult};
-use result::BlasResult;
-use serde::{Deserialize, Serialize};
+use payload::{FactorTile, Payload, TileResult};
+use scans::Scans;
 use serde_json::Value;
 use shape::Operands;
-use spec::{Op, Spec};
+use slices::Slices;
+use spec::Spec;
+use stage::{Checker, SMALL_ORDER_MAX, Stage, Work};
 use view::MatrixView;
 
-/// A matrix of up to this order is checked for symmetry at submission. For a larger one, that would delay the reply, so
-/// it is checked with the output, unless the job is `strict`.
-const SYMMETRY_AT_SUBMISSION_ORDER_MAX: u64 = 1024;
-
-/// The adapter for `blas` jobs.
+/// The adapter for `blas` jobs whose operands are blobs.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Blas;
 
-/// The plan for one stage of a `blas` job: the tiles of a product, or one step of a Cholesky factorization.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-enum Stage {
-    Product(Grid),
-    Factor(CholeskyStage),
-}
-
-impl Stage {
-    fn next(spec: &Spec, operands: &Operands, done: &[FinishedStage<'_>], cpus: u32) -> Result<Stage, Fault> {
-        match spec.op {
-            Op::Cholesky => CholeskyStage::next(operands.a, operands.dtype, spec.tile, done).map(Stage::Factor),
-            _ => Grid::new(spec, operands.product(spec), cpus).map(Stage::Product),
-        }
-    }
-
-    fn decode(plan: &[u8]) -> Stage {
-        postcard::from_bytes(plan).expect("the plan was encoded by this adapter")
-    }
-
-    fn tile_count(&self) -> u64 {
-        match self {
-            Stage::Product(grid) => grid.tile_count(),
-            Stage::Factor(level) => level.tile_count(),
-        }
-    }
-
-    fn work(&self, shard: ShardIndex) -> Payload {
-        match self {
-            Stage::Product(grid) => Payload::Product(grid.work(shard.into())),
-            Stage::Factor(level) => Payload::Factor(level.work(shard.into())),
-        }
-    }
-}
-
-/// Reads the headers of operands that were validated at submission.
+/// Reads the headers of the operands.
 fn operands(spec: &Spec, blobs: &dyn Blobs) -> Result<Operands, Fault> {
     let mut faults = Faults::default();
     Operands::read(spec, blobs, &mut faults).ok_or_else(|| {
         let first = faults.into_vec().into_iter().next().expect("invalid operands have a fault");
-        Fault::new(first.code, format!("{}: {}", first.pointer, first.detail))
+        let fix = first.fix.map(|fix| format!("; {fix}")).unwrap_or_default();
+        Fault::new(first.code, format!("{}: {}{fix}", first.pointer, first.detail))
     })
 }
 
 /// Returns the error for which an operand is rejected at submission, if any: NaN or infinite entries, or a matrix that
-/// should be symmetric but is not.
+/// should be symmetric but is not. Comparing the triangles of a large matrix would delay the reply, so that waits for
+/// the final check unless the job is `strict`.
 fn refusal(spec: &Spec, name: &str, view: MatrixView, blobs: &dyn Blobs) -> Result<Option<SpecFault>, Fault> {
     let tolerance = spec.tolerance();
+    let scans = Scans::on_hub(blobs);
     let mut problem = None;
     if tolerance.refuses(FailureCode::NonFinite) {
-        problem = caveats::non_finite(name, view, blobs)?;
+        problem = scans.non_finite(name, view)?;
     }
-    let is_due = spec.strict || view.shape()[1] <= SYMMETRY_AT_SUBMISSION_ORDER_MAX;
+    let is_due = spec.strict || view.shape()[1] <= SMALL_ORDER_MAX;
     if problem.is_none() && is_due && tolerance.refuses(FailureCode::NotSymmetric) {
-        problem = caveats::asymmetry(name, view, blobs)?;
+        problem = scans.asymmetry(name, view)?;
     }
     Ok(problem.and_then(|problem| tolerance.refusal(problem.at(&format!("/spec/{name}")))))
+}
+
+/// Checks a tile of a Cholesky factor when it arrives, and returns a bit mask of the failed checks.
+fn check_factor(work: &FactorTile, blob: Digest, checker: Checker, blobs: &dyn Blobs) -> Result<u32, Fault> {
+    if work.diagonal.is_none() && !verify::is_triangular(MatrixView::tile(blob, work.dtype, work.shape()), blobs)? {
+        return Ok(verify::CHECK_TRIANGLE);
+    }
+    if checker == Checker::Hub { verify::factor(work, blob, blobs) } else { Ok(0) }
 }
 
 impl Adapter for Blas {
@@ -149,7 +127,7 @@ impl Adapter for Blas {
         let mut faults = Faults::default();
         if let Some(operands) = Operands::read(&spec, blobs, &mut faults) {
             // Plan the first stage, as if for one CPU, only to find out whether the tiles exceed a limit.
-            if let Err(fault) = Stage::next(&spec, &operands, &[], 1) {
+            if let Err(fault) = Stage::first(&spec, &operands, PlanHints::default()) {
                 let (pointer, fix) = match spec.tile {
                     Some(_) => ("/spec/tile", "omit `tile` to let the planner choose"),
                     None => ("/spec/A", "split the matrices across several jobs"),
@@ -169,12 +147,16 @@ impl Adapter for Blas {
 
     fn plan(&self, past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Result<Plan, Fault> {
         let spec: Spec = parse_checked(past.spec);
-        let stage = Stage::next(&spec, &operands(&spec, blobs)?, past.stages, hints.cpus)?;
-        let last = match &stage {
-            Stage::Product(_) => true,
-            Stage::Factor(cholesky_stage) => cholesky_stage.is_last(),
+        let operands = operands(&spec, blobs)?;
+        let stage = match past.stages {
+            [] => Stage::first(&spec, &operands, hints)?,
+            done => Stage::next(&spec, &operands, done, hints.cpus, blobs)?,
         };
-        Ok(Plan { shard_count: stage.tile_count(), body: encode(&stage), last })
+        Ok(Plan {
+            shard_count: stage.work.shard_count(),
+            body: released::encode_current(&stage),
+            last: stage.is_last(),
+        })
     }
 
     fn shard_cost_ns(&self, spec: &[u8], plan: &Plan) -> u64 {
@@ -182,33 +164,41 @@ impl Adapter for Blas {
     }
 
     fn shard_costs(&self, _spec: &[u8], plan: &Plan) -> ShardCosts {
-        match Stage::decode(&plan.body) {
-            Stage::Product(grid) => grid.costs(),
-            Stage::Factor(level) => level.costs(),
+        match released::blas::Plan::decode(&plan.body) {
+            Some(plan) => plan.costs(),
+            None => Stage::decode(&plan.body).work.costs(),
         }
     }
 
     fn shard_resources(&self, _spec: &[u8], plan: &Plan) -> Resources {
-        crate::memory::shard_resources(match Stage::decode(&plan.body) {
-            Stage::Product(grid) => grid.kernel_bytes(),
-            Stage::Factor(level) => memory::factor_bytes(level.side),
+        crate::memory::shard_resources(match released::blas::Plan::decode(&plan.body) {
+            Some(plan) => plan.memory_bytes(),
+            None => Stage::decode(&plan.body).work.memory_bytes(),
         })
     }
 
     fn metadata(&self, spec: &[u8], plans: &[&[u8]]) -> Metadata {
         let spec: Spec = parse_checked(spec);
         let mut metadata = json::object([("op", spec.op.name().into())]);
-        let (dtype, shape, inner, tile) = match plans.last().map(|plan| Stage::decode(plan)) {
-            None => return metadata,
-            Some(Stage::Product(grid)) => {
-                if let Some(warning) = grid.serial_warning() {
-                    metadata.insert("warnings".into(), [warning].as_slice().into());
-                }
-                let Grid { product, tile_shape: [_, height, width], .. } = grid;
-                (product.dtype, product.shape(), product.a.shape()[2], [height, width])
-            }
-            Some(Stage::Factor(stage)) => (stage.dtype, stage.a.shape(), stage.order, [stage.side; 2]),
+        let work_of = |plan: &[u8]| match released::blas::Plan::decode(plan) {
+            Some(released::blas::Plan::Product(grid)) => Work::Tiles(grid),
+            Some(released::blas::Plan::Factor(stage)) => Work::Factor(stage),
+            None => Stage::decode(plan).work,
         };
+        let (dtype, shape, inner, tile) =
+            match plans.iter().rev().map(|plan| work_of(plan)).find(|work| !matches!(work, Work::Check(_))) {
+                None | Some(Work::Check(_)) => return metadata,
+                Some(Work::Tiles(grid::Grid { product, tile_shape: [_, height, width], .. })) => {
+                    (product.dtype, product.shape(), product.a.shape()[2], [height, width])
+                }
+                Some(Work::Slices(Slices { grid: grid::Grid { product, .. }, .. })) => {
+                    let shape @ [_, rows, cols] = product.shape();
+                    (product.dtype, shape, product.inner, [rows, cols])
+                }
+                Some(Work::Factor(cholesky::CholeskyStage { tiling, .. })) => {
+                    (tiling.dtype, tiling.a.shape(), tiling.order, [tiling.side; 2])
+                }
+            };
         metadata.extend(json::object([
             ("dtype", spec::dtype_name(dtype).into()),
             ("shape", spec.op.shape(shape).into()),
@@ -237,24 +227,28 @@ impl Adapter for Blas {
     }
 
     fn payload(&self, _spec: &[u8], plan: &[u8], shard: ShardIndex) -> Vec<u8> {
-        encode(&Stage::decode(plan).work(shard))
+        encode(&Stage::decode(plan).work.payload(shard))
     }
 
     fn shard_blobs(&self, _spec: &[u8], plan: &[u8], shard: ShardIndex) -> Vec<Digest> {
-        Stage::decode(plan).work(shard).blobs()
+        Stage::decode(plan).work.payload(shard).blobs()
     }
 
     fn shard_uploads(&self, _spec: &[u8], plan: &[u8], shard: ShardIndex) -> UploadLimit {
-        UploadLimit::one_blob(Stage::decode(plan).work(shard).tile_bytes())
+        let sizes = Stage::decode(plan).work.payload(shard).result_bytes();
+        UploadLimit { bytes: sizes.iter().sum(), blobs: sizes.len() as u64 }
     }
 
-    fn check_result(&self, _spec: &[u8], _plan: &[u8], shard: ShardIndex, result: &[u8]) -> u32 {
-        let is_valid = decode::<TileResult>(result).is_some_and(|result| result.index == u64::from(shard));
+    fn check_result(&self, _spec: &[u8], plan: &[u8], shard: ShardIndex, result: &[u8]) -> u32 {
+        let has_two_tiles =
+            matches!(Stage::decode(plan).work, Work::Factor(stage) if stage.diagonal.is_some() && shard == 0);
+        let is_valid = decode::<TileResult>(result)
+            .is_some_and(|result| result.index == u64::from(shard) && result.next_diagonal.is_some() == has_two_tiles);
         if is_valid { 0 } else { verify::CHECK_FORM }
     }
 
     fn result_blobs(&self, _spec: &[u8], _plan: &[u8], result: &[u8]) -> Vec<Digest> {
-        decode::<TileResult>(result).map(|result| result.blob).into_iter().collect()
+        decode::<TileResult>(result).map(|result| result.blobs()).unwrap_or_default()
     }
 
     fn check_blobs(
@@ -266,59 +260,48 @@ impl Adapter for Blas {
         blobs: &dyn Blobs,
     ) -> Result<u32, Fault> {
         let Some(result) = decode::<TileResult>(result) else { return Ok(verify::CHECK_FORM) };
-        let stage = Stage::decode(plan);
-        let work = stage.work(shard);
-        if blobs.bytes(&result.blob)? != work.tile_bytes() {
-            return Ok(verify::CHECK_LENGTH);
-        }
+        let Stage { checker, work } = Stage::decode(plan);
+        let payload = work.payload(shard);
+        let sizes = result.blobs().iter().map(|blob| blobs.bytes(blob)).collect::<Result<Vec<u64>, Fault>>()?;
         // A large product is only sampled here. It is checked in full once its tiles have been assembled.
-        let is_deferred = matches!(&stage, Stage::Product(grid) if !grid.is_small());
-        match work {
-            Payload::Product(work) if is_deferred => verify::sample(&work, result.blob, stage.tile_count(), blobs),
-            Payload::Product(work) => verify::product(&work, result.blob, stage.tile_count(), blobs),
-            Payload::Factor(work) => verify::factor(&work, result.blob, blobs),
+        let is_small = matches!(&work, Work::Tiles(grid) if grid.is_small());
+        match &payload {
+            Payload::Check(check) => {
+                Ok(if check.read(&result.blob, blobs)?.is_some() { 0 } else { verify::CHECK_FORM })
+            }
+            _ if sizes != payload.result_bytes() => Ok(verify::CHECK_LENGTH),
+            Payload::Factor(tile) => {
+                let mut failed_checks = check_factor(tile, result.blob, checker, blobs)?;
+                if let Some((next, blob)) = tile.next_diagonal(result.blob).zip(result.next_diagonal) {
+                    failed_checks |= check_factor(&next, blob, checker, blobs)?;
+                }
+                Ok(failed_checks)
+            }
+            _ if checker == Checker::AgentsAlone => Ok(0),
+            Payload::Product(tile) if is_small => verify::product(tile, result.blob, work.shard_count(), blobs),
+            Payload::Product(tile) => verify::sample(tile, result.blob, work.shard_count(), blobs),
+            Payload::Slice(slice) => verify::sample_slice(slice, result.blob, work.shard_count(), blobs),
         }
     }
 }
 
 impl Reducer for Blas {
-    fn reliance(&self, _spec: &[u8], _plan: &[u8]) -> Reliance {
-        Reliance::Read
+    fn reliance(&self, _spec: &[u8], plan: &[u8]) -> Reliance {
+        let is_check = released::is_current(plan) && matches!(Stage::decode(plan).work, Work::Check(_));
+        if is_check { Reliance::Decisive } else { Reliance::Read }
     }
 
     fn stage_count(&self, _spec: &[u8], first: &[u8]) -> u32 {
-        match Stage::decode(first) {
-            Stage::Product(_) => 1,
-            Stage::Factor(level) => level.stage_count(),
-        }
+        1 + Stage::decode(first).later_stages().len() as u32
     }
 
     fn later_stages(&self, _spec: &[u8], first: &[u8], _blobs: &dyn Blobs) -> Result<Vec<LaterStage>, Fault> {
-        Ok(if let Stage::Factor(stage) = Stage::decode(first) { stage.later_stages() } else { Vec::new() })
+        Ok(Stage::decode(first).later_stages())
     }
 
     fn reduce(&self, past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fault> {
         let spec: Spec = parse_checked(past.spec);
-        let operands = operands(&spec, blobs)?;
-        let dtype = operands.dtype;
-        let shape = spec.op.shape(operands.product(&spec).shape());
-        let view = |(blob, _): (Digest, u64)| MatrixView::new(blob, &Header::c_order(dtype, &shape));
-        let last = past.stages.last().expect("a job that is reduced has a stage");
-        let (output, problems) = match Stage::decode(last.plan) {
-            Stage::Product(grid) => {
-                let output = assemble::product(&grid, assemble::tiles_of(last), &shape, blobs)?;
-                let findings = output::check(&grid, view(output), blobs)?;
-                (output, caveats::of_product(&grid.product, &operands.used(&spec), view(output), findings, blobs)?)
-            }
-            Stage::Factor(factor_stage) => {
-                let output = cholesky::factor(&factor_stage, past.stages, blobs)?;
-                let conditioning = Conditioning::of(view(output), blobs)?;
-                (output, caveats::of_factor(factor_stage.a, dtype, conditioning, blobs)?)
-            }
-        };
-        let tolerance = spec.tolerance();
-        let warnings = problems.into_iter().map(|problem| tolerance.judge(problem)).collect::<Result<_, _>>()?;
-        Ok(BlasResult { op: spec.op, dtype, shape, output: output.into(), warnings }.encode())
+        document::document(&spec, &operands(&spec, blobs)?, past.stages, blobs)
     }
 
     fn accumulator_bytes_max(&self, _spec: &[u8], plan: &Plan) -> u64 {

@@ -1,8 +1,10 @@
 //! Shard payloads and results.
 
+use super::checks::Check;
 use super::gemm::length;
 use super::view::MatrixView;
 use crate::npy::Dtype;
+use alloc::vec;
 use alloc::vec::Vec;
 use core::ops::Range;
 use forge_event::Digest;
@@ -16,37 +18,40 @@ pub const SUM_TERMS: u64 = 4096;
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum Payload {
     Product(ProductTile),
+    Slice(ProductSlice),
+    /// A tile of a Cholesky factor, and the [next diagonal tile](FactorTile::next_diagonal) if there is one.
     Factor(FactorTile),
+    Check(Check),
 }
 
 impl Payload {
     /// Returns the blobs that the shard reads, sorted and deduplicated.
     pub fn blobs(&self) -> Vec<Digest> {
         let mut blobs: Vec<Digest> = match self {
-            Payload::Product(ProductTile { product, .. }) => {
-                let mut views = Vec::from_iter(&product.c);
-                // With an empty inner dimension, A and B are never read.
-                if product.inner > 0 {
-                    views.extend([&product.a, &product.b]);
-                }
-                views.iter().map(|view| view.blob).collect()
+            Payload::Product(ProductTile { product, .. }) | Payload::Slice(ProductSlice { product, .. }) => {
+                product.blobs()
             }
             Payload::Factor(work) => {
                 work.left.iter().chain(&work.above).chain(&work.diagonal).chain([&work.a.blob]).copied().collect()
             }
+            Payload::Check(check) => check.blobs(),
         };
         blobs.sort_unstable();
         blobs.dedup();
         blobs
     }
 
-    /// Returns the size of the tile that the shard stores.
-    pub fn tile_bytes(&self) -> u64 {
-        let (shape, dtype) = match self {
-            Payload::Product(work) => (work.tile.shape(), work.product.dtype),
-            Payload::Factor(work) => (work.shape(), work.dtype),
-        };
-        shape.iter().product::<u64>() * dtype.bytes()
+    /// Returns the size of each blob that the shard stores. For a check, that is an upper bound.
+    pub fn result_bytes(&self) -> Vec<u64> {
+        match self {
+            Payload::Product(work) => vec![work.tile.shape().iter().product::<u64>() * work.product.dtype.bytes()],
+            Payload::Slice(work) => vec![8 * work.block_count() * work.block_entries()],
+            Payload::Factor(work) => {
+                let tiles = [work.clone()].into_iter().chain(work.next_diagonal(Digest::default()));
+                tiles.map(|tile| tile.shape().iter().product::<u64>() * work.dtype.bytes()).collect()
+            }
+            Payload::Check(check) => vec![check.result_bytes_max()],
+        }
     }
 }
 
@@ -74,6 +79,18 @@ impl Product {
         let [count, rows, _] = self.a.shape();
         let [_, _, cols] = self.b.shape();
         [count, rows, cols]
+    }
+
+    /// Returns the position of the whole output.
+    pub fn whole(&self) -> Tile {
+        let [matrices, rows, cols] = self.shape().map(|end| 0..end);
+        Tile { matrices, rows, cols }
+    }
+
+    /// Returns the blobs of the operands. With an empty inner dimension, A and B are never read.
+    pub fn blobs(&self) -> Vec<Digest> {
+        let factors = if self.inner > 0 { &[self.a, self.b][..] } else { &[] };
+        factors.iter().chain(&self.c).map(|view| view.blob).collect()
     }
 
     /// Replaces each of `sums` with `alpha·sum + beta·c`, rounding to nearest after each operation. `c` has the
@@ -109,6 +126,36 @@ pub struct ProductTile {
     pub index: u64,
     pub product: Product,
     pub tile: Tile,
+    /// Whether the tile equals its transpose, so that half of it need not be computed.
+    pub is_symmetric: bool,
+}
+
+/// A slice of the inner dimension of a product with a small output.
+///
+/// The shard stores the sums of each block of [`SUM_TERMS`] terms separately, as doubles. The hub adds all blocks in
+/// order, so the output has the same bits as if one shard had computed it.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct ProductSlice {
+    /// Index of the shard in its stage.
+    pub index: u64,
+    pub product: Product,
+    /// Starts at a multiple of [`SUM_TERMS`].
+    pub terms: Range<u64>,
+    /// Whether the output equals its transpose, so that only the lower triangle of each block is stored.
+    pub is_symmetric: bool,
+}
+
+impl ProductSlice {
+    /// Returns the number of blocks of terms.
+    pub fn block_count(&self) -> u64 {
+        length(&self.terms).div_ceil(SUM_TERMS)
+    }
+
+    /// Returns the number of sums that are stored for each block of terms.
+    pub fn block_entries(&self) -> u64 {
+        let [_, rows, cols] = self.product.shape();
+        if self.is_symmetric { rows * (rows + 1) / 2 } else { rows * cols }
+    }
 }
 
 /// A tile of a Cholesky factor.
@@ -118,6 +165,8 @@ pub struct FactorTile {
     pub index: u64,
     pub dtype: Dtype,
     pub a: MatrixView,
+    /// The side of a full tile.
+    pub side: u64,
     /// The tile's rows in the matrix. Likewise `cols`.
     pub rows: Range<u64>,
     pub cols: Range<u64>,
@@ -138,10 +187,20 @@ impl FactorTile {
     /// Yields the tiles of `left` and `above` in pairs, from left to right.
     pub fn finished(&self) -> impl Iterator<Item = [MatrixView; 2]> + '_ {
         self.left.iter().zip(&self.above).map(|(left, above)| {
-            let side = self.cols.start / self.left.len() as u64;
-            let view = |blob: &Digest, rows| MatrixView::tile(*blob, self.dtype, [1, length(rows), side]);
+            let view = |blob: &Digest, rows| MatrixView::tile(*blob, self.dtype, [1, length(rows), self.side]);
             [view(left, &self.rows), view(above, &self.cols)]
         })
+    }
+
+    /// If this tile is directly below the diagonal, returns the diagonal tile to its right. That one needs only this
+    /// tile, whose digest is `blob`, and those to its left, so the same shard computes it.
+    pub fn next_diagonal(&self, blob: Digest) -> Option<FactorTile> {
+        if self.rows.start != self.cols.end {
+            return None;
+        }
+        let left = [&self.left[..], &[blob]].concat();
+        let cols = self.rows.clone();
+        Some(FactorTile { rows: self.rows.clone(), cols, above: left.clone(), left, diagonal: None, ..*self })
     }
 
     /// Returns a view of the column's diagonal tile, or `None` if this tile is itself on the diagonal.
@@ -150,15 +209,22 @@ impl FactorTile {
     }
 }
 
-/// A computed tile. Its blob holds little-endian entries in row-major order, without a header.
+/// What a shard has stored. The blob of a tile holds little-endian entries in row-major order, without a header.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TileResult {
     /// Index of the shard in its stage.
     pub index: u64,
     pub blob: Digest,
+    /// See [`FactorTile::next_diagonal`].
+    pub next_diagonal: Option<Digest>,
 }
 
 impl TileResult {
-    /// Maximum size of the encoding.
+    /// Maximum size of the encoding without a next diagonal tile, which only one shard of a stage has.
     pub const BYTES_MAX: u64 = 10 + 32;
+
+    /// Returns the blobs in the order of [`Payload::result_bytes`].
+    pub fn blobs(&self) -> Vec<Digest> {
+        [self.blob].into_iter().chain(self.next_diagonal).collect()
+    }
 }

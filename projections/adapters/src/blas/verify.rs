@@ -1,13 +1,13 @@
-//! Checks a tile (the block of the result matrix that one shard computes) when it arrives, so that another agent can
-//! compute the tile again if it is wrong.
+//! Checks a shard's result when it arrives, so that another agent can compute the shard again if it is wrong.
 //!
 //! A few entries are recomputed bit for bit, which catches an agent whose tiles are mostly wrong, however slightly.
-//! Freivalds' check ([`super::freivalds`]) finds an error in any entry, but has to read all the input rows and columns
-//! that the tile depends on. For a large product, that check is therefore left to [`super::output`].
+//! Freivalds' check finds an error in any entry, but has to read all the input rows and columns that the tile depends
+//! on. For a large product, that check therefore waits for the whole output; see [`super::output`].
 
-use super::freivalds::{self, Verdict};
-use super::gemm::{Gemm, ReferenceGemm, length, pieces};
-use super::payload::{FactorTile, ProductTile, SUM_TERMS};
+use super::factor_check::ColumnCheck;
+use super::freivalds;
+use super::gemm::{length, pieces, reference};
+use super::payload::{FactorTile, Product, ProductSlice, ProductTile, SUM_TERMS};
 use super::view::MatrixView;
 use crate::check_rng::CheckRng;
 use crate::npy::Dtype;
@@ -21,7 +21,7 @@ use forge_event::Digest;
 pub const CHECK_FORM: u32 = 1 << 0;
 /// Failed check: the result's blob does not have the size of the tile that the shard was to compute.
 pub const CHECK_LENGTH: u32 = 1 << 1;
-/// Failed check: an entry that the hub recomputed is not bit-identical to the agent's.
+/// Failed check: a recomputed entry is not bit-identical to the agent's.
 pub const CHECK_BITS: u32 = 1 << 2;
 /// Failed check: a Cholesky factor has a nonzero entry above the diagonal, or a diagonal entry that is not positive and
 /// finite.
@@ -29,8 +29,7 @@ pub const CHECK_TRIANGLE: u32 = 1 << 3;
 /// Failed check: a row fails Freivalds' randomized test of a matrix product.
 pub const CHECK_RESIDUAL: u32 = 1 << 4;
 
-/// The side length of the square block that the hub recomputes to check a tile of a matrix product. Also the number of
-/// random entries that it recomputes in a tile of a Cholesky factor.
+/// The side length of the square block that the hub recomputes to check a tile of a matrix product.
 const SAMPLE_SIDE: u64 = 4;
 /// The hub recomputes, on average, one small block for this many entries of a matrix product. It samples so rarely
 /// because a block costs up to two reads for each term of its dot products.
@@ -46,8 +45,35 @@ const SAMPLES_MIN: u64 = 8;
 pub fn product(work: &ProductTile, blob: Digest, tile_count: u64, blobs: &dyn Blobs) -> Result<u32, Fault> {
     let mut failed_checks = sample(work, blob, tile_count, blobs)?;
     let view = MatrixView::tile(blob, work.product.dtype, work.tile.shape());
-    freivalds::product(&work.product, &work.tile, view, blobs, &mut |_, _| failed_checks |= CHECK_RESIDUAL)?;
+    freivalds::check(&work.product, &work.tile, view, blobs, &mut |_, _| failed_checks |= CHECK_RESIDUAL)?;
     Ok(failed_checks)
+}
+
+/// Returns whether a result with this many entries is sampled. That gets likelier with its size, and the chance is
+/// raised if the job would otherwise expect fewer than [`SAMPLES_MIN`] samples.
+fn is_sampled(rng: &mut CheckRng, entries: u64, shard_count: u64) -> bool {
+    random_below(rng, ENTRIES_PER_SAMPLE) < entries.max(ENTRIES_PER_SAMPLE * SAMPLES_MIN / shard_count)
+}
+
+/// Returns the rows or the columns of a random block to recompute.
+fn random_range(rng: &mut CheckRng, side: u64) -> Range<u64> {
+    let start = random_below(rng, side.div_ceil(SAMPLE_SIDE)) * SAMPLE_SIDE;
+    start..side.min(start + SAMPLE_SIDE)
+}
+
+/// Recomputes the sums of one block of terms, for some rows and columns of a product.
+fn block_sums(
+    product: &Product,
+    matrix: u64,
+    [rows, terms, cols]: [&Range<u64>; 3],
+    blobs: &dyn Blobs,
+) -> Result<Vec<f64>, Fault> {
+    let [mut a, mut b] = [Vec::new(), Vec::new()];
+    let a = product.a.reader().operand(matrix, [rows, terms], blobs, &mut a)?;
+    let b = product.b.reader().operand(matrix, [terms, cols], blobs, &mut b)?;
+    let mut sums = vec![0.0; (length(rows) * length(cols)) as usize];
+    reference(a, b, &mut sums);
+    Ok(sums)
 }
 
 /// Recomputes a small random block of a tile of a matrix product, and returns a bit mask of the failed checks. A small
@@ -59,32 +85,20 @@ pub fn sample(work: &ProductTile, blob: Digest, tile_count: u64, blobs: &dyn Blo
     let ProductTile { product, tile, .. } = work;
     let rng = &mut CheckRng::new(&blob, work.index, 0);
     let shape @ [count, height, width] = tile.shape();
-    // The tile is sampled with a probability of `chances / ENTRIES_PER_SAMPLE`. That grows with its size, and is raised
-    // if the job would otherwise expect fewer than `SAMPLES_MIN` samples.
-    let chances = (count * height * width).max(ENTRIES_PER_SAMPLE * SAMPLES_MIN / tile_count);
-    if random_below(rng, ENTRIES_PER_SAMPLE) >= chances {
+    if !is_sampled(rng, count * height * width, tile_count) {
         return Ok(0);
     }
     let matrix = random_below(rng, count);
-    let [rows, cols] = [height, width].map(|side| {
-        let start = random_below(rng, side.div_ceil(SAMPLE_SIDE)) * SAMPLE_SIDE;
-        start..side.min(start + SAMPLE_SIDE)
-    });
+    let [rows, cols] = [height, width].map(|side| random_range(rng, side));
     let found = MatrixView::tile(blob, product.dtype, shape).reader().block(matrix, [&rows, &cols], blobs)?;
 
     // Translate the sampled block from the tile's coordinates to the product's, and recompute it.
     let matrix = tile.matrices.start + matrix;
     let rows = shift(rows, &tile.rows);
     let cols = shift(cols, &tile.cols);
-    let mut a = product.a.reader();
-    let mut b = product.b.reader();
     let mut sums = vec![0.0; found.len()];
     for terms in pieces(0..product.inner, SUM_TERMS) {
-        let a = a.block(matrix, [&rows, &terms], blobs)?;
-        let b = b.block(matrix, [&terms, &cols], blobs)?;
-        let mut block = vec![0.0; found.len()];
-        ReferenceGemm.f64([&rows, &terms, &cols].map(|range| length(range) as usize), &a, &b, &mut block);
-        for (sum, block) in sums.iter_mut().zip(block) {
+        for (sum, block) in sums.iter_mut().zip(block_sums(product, matrix, [&rows, &terms, &cols], blobs)?) {
             // The first partial sum is assigned, since adding it to zero would lose the sign of a negative zero.
             *sum = if terms.start == 0 { block } else { *sum + block };
         }
@@ -94,73 +108,42 @@ pub fn sample(work: &ProductTile, blob: Digest, tile_count: u64, blobs: &dyn Blo
     Ok(if agrees { 0 } else { CHECK_BITS })
 }
 
-/// Checks a tile of a Cholesky factor, and returns a bit mask of the failed checks.
+/// Like [`sample`], for the partial sums of a slice of the inner dimension.
+///
+/// # Errors
+/// If a blob cannot be read, which does not imply that the result is wrong.
+pub fn sample_slice(work: &ProductSlice, blob: Digest, slice_count: u64, blobs: &dyn Blobs) -> Result<u32, Fault> {
+    let rng = &mut CheckRng::new(&blob, work.index, 0);
+    if !is_sampled(rng, 0, slice_count) {
+        return Ok(0);
+    }
+    let [_, height, width] = work.product.shape();
+    let block = random_below(rng, work.block_count());
+    let start = work.terms.start + block * SUM_TERMS;
+    let terms = start..work.terms.end.min(start + SUM_TERMS);
+    let row = random_below(rng, height);
+    let cols = random_range(rng, if work.is_symmetric { row + 1 } else { width });
+    let row_start = if work.is_symmetric { row * (row + 1) / 2 } else { row * width };
+    let found =
+        crate::npy::doubles(blobs, &blob, block * work.block_entries() + row_start + cols.start, length(&cols))?;
+    let sums = block_sums(&work.product, 0, [&(row..row + 1), &terms, &cols], blobs)?;
+    let agrees = found.iter().zip(sums).all(|(found, sum)| is_rounded(*found, sum, Dtype::F64));
+    Ok(if agrees { 0 } else { CHECK_BITS })
+}
+
+/// Checks a tile of a Cholesky factor against A and the earlier tiles, and returns a bit mask of the failed checks.
 ///
 /// # Errors
 /// If a blob cannot be read, which does not imply that the result is wrong.
 pub fn factor(work: &FactorTile, blob: Digest, blobs: &dyn Blobs) -> Result<u32, Fault> {
-    let shape @ [_, height, width] = work.shape();
-    let tile = MatrixView::tile(blob, work.dtype, shape);
-    let is_diagonal = work.diagonal.is_none();
-    if is_diagonal && !is_triangular(tile, blobs)? {
-        return Ok(CHECK_TRIANGLE);
-    }
-    let diagonal = work.diagonal().unwrap_or(tile);
-    let row_of = |view: MatrixView, row: u64| view.reader().block(0, [&(row..row + 1), &(0..view.shape()[2])], blobs);
-    let subtract_product = |sum: f64, (x, y): (&f64, &f64)| libm::fma(-x, *y, sum);
-    let rng = &mut CheckRng::new(&blob, work.index, 0);
-    let mut entries_to_recompute = Vec::new();
-    for _ in 0..SAMPLE_SIDE {
-        let row = random_below(rng, height);
-        let col = random_below(rng, if is_diagonal { row + 1 } else { width });
-        entries_to_recompute.push((row, col));
-    }
-    match freivalds::factor(work, tile, blobs)? {
-        Verdict::Right => {}
-        Verdict::Wrong => return Ok(CHECK_RESIDUAL),
-        Verdict::Overflow => entries_to_recompute.push(largest_entry(tile, blobs)?),
-    }
-
-    // Recompute each chosen entry, and compare the bits.
-    for (row, col) in entries_to_recompute {
-        let place = [&shift(row..row + 1, &work.rows), &shift(col..col + 1, &work.cols)];
-        let mut sum = work.a.reader().block(0, place, blobs)?[0];
-        for [left, above] in work.finished() {
-            sum = row_of(left, row)?.iter().zip(&row_of(above, col)?).fold(sum, subtract_product);
-        }
-        let own_row = row_of(tile, row)?;
-        let above = row_of(diagonal, col)?;
-        let col_index = col as usize;
-        sum = own_row[..col_index].iter().zip(&above).fold(sum, subtract_product);
-        let expected = if is_diagonal && row == col { libm::sqrt(sum) } else { sum / above[col_index] };
-        if !is_rounded(own_row[col_index], expected, work.dtype) {
-            return Ok(CHECK_BITS);
-        }
-    }
-    Ok(0)
-}
-
-/// Returns the row and column of a tile's first entry that is not finite, or else of its largest.
-fn largest_entry(tile: MatrixView, blobs: &dyn Blobs) -> Result<(u64, u64), Fault> {
-    let [_, rows, cols] = tile.shape();
-    let mut largest = 0.0;
-    let mut place = (0, 0);
-    tile.reader().scan(0, [&(0..rows), &(0..cols)], blobs, &mut |run| {
-        for (offset, entry) in run.values.iter().enumerate() {
-            // `min` turns NaN into infinity.
-            let size = entry.abs().min(f64::INFINITY);
-            if size > largest {
-                largest = size;
-                place = if run.is_column { (run.row + offset, run.col) } else { (run.row, run.col + offset) };
-            }
-        }
-    })?;
-    let (row, col) = place;
-    Ok((row as u64, col as u64))
+    Ok(ColumnCheck::new(work, blob, &blob, blobs)?.measure(work, blob, blobs)?.failed_checks(work))
 }
 
 /// Returns whether a square tile has a positive, finite diagonal and `+0` above it.
-fn is_triangular(tile: MatrixView, blobs: &dyn Blobs) -> Result<bool, Fault> {
+///
+/// # Errors
+/// If the tile cannot be read.
+pub fn is_triangular(tile: MatrixView, blobs: &dyn Blobs) -> Result<bool, Fault> {
     let all = 0..tile.shape()[1];
     let mut is_valid = true;
     tile.reader().scan(0, [&all, &all], blobs, &mut |run| {
@@ -173,11 +156,11 @@ fn is_triangular(tile: MatrixView, blobs: &dyn Blobs) -> Result<bool, Fault> {
 }
 
 /// Returns whether `found` has the bits of `exact` rounded to `dtype`, or both are NaN.
-fn is_rounded(found: f64, exact: f64, dtype: Dtype) -> bool {
+pub fn is_rounded(found: f64, exact: f64, dtype: Dtype) -> bool {
     found.to_bits() == dtype.round(exact).to_bits() || (found.is_nan() && exact.is_nan())
 }
 
-fn random_below(rng: &mut CheckRng, end: u64) -> u64 {
+pub fn random_below(rng: &mut CheckRng, end: u64) -> u64 {
     rng.next_below(end as usize) as u64
 }
 

@@ -1,6 +1,6 @@
 //! Reads matrices from blobs as doubles, whatever their element type, byte order and memory order.
 
-use super::gemm::{length, pieces, transposed};
+use super::gemm::{Operand, length, pieces, transposed};
 use crate::npy::{Dtype, Header};
 use crate::number::Number;
 use alloc::vec;
@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 const WINDOW_BYTES: u64 = 256 << 10;
 /// Reading across a gap of this size costs about as much as another system call.
 const GAP_BYTES_MAX: u64 = 2048;
-/// Maximum number of entries in a [`Run`], the piece of a row or column that is decoded at a time.
-const RUN_ENTRIES_MAX: u64 = 4096;
+/// Maximum number of entries in a [`Panel`], which is decoded at a time.
+const PANEL_ENTRIES_MAX: u64 = 4096;
 
 /// The storage layout of a batch of matrices in a blob. Each matrix is a sequence of contiguous *lines*, which are its
 /// rows or, in column-major order, its columns.
@@ -87,6 +87,16 @@ impl MatrixView {
         }
     }
 
+    /// Returns whether the matrices are stored column by column.
+    pub fn is_column_major(&self) -> bool {
+        self.is_column_major
+    }
+
+    /// Returns the size of one stored row or column.
+    pub fn line_bytes(&self) -> u64 {
+        self.line_length * self.number.bytes()
+    }
+
     /// Returns a buffered reader of the matrix's entries.
     pub fn reader(self) -> Reader {
         Reader { view: self, window: Vec::new(), held: 0..0, values: Vec::new() }
@@ -101,6 +111,28 @@ pub struct Run<'a> {
     pub col: usize,
     pub is_column: bool,
     pub values: &'a [f64],
+}
+
+/// Consecutive [`Run`]s of equal length, which lie side by side in a block.
+#[derive(Clone, Copy, Debug)]
+pub struct Panel<'a> {
+    /// Row and column of the first entry, relative to the block.
+    pub row: usize,
+    pub col: usize,
+    pub is_column: bool,
+    pub run_length: usize,
+    pub values: &'a [f64],
+}
+
+impl<'a> Panel<'a> {
+    /// Yields the panel's runs in order.
+    pub fn runs(self) -> impl Iterator<Item = Run<'a>> {
+        let Panel { row, col, is_column, run_length, values } = self;
+        values.chunks_exact(run_length).enumerate().map(move |(index, values)| {
+            let (row, col) = if is_column { (row, col + index) } else { (row + index, col) };
+            Run { row, col, is_column, values }
+        })
+    }
 }
 
 /// Reads blocks of a view, with read-ahead where they are nearly contiguous.
@@ -121,9 +153,23 @@ impl Reader {
     pub fn scan(
         &mut self,
         index: u64,
-        [rows, cols]: [&Range<u64>; 2],
+        block: [&Range<u64>; 2],
         blobs: &dyn Blobs,
         visit: &mut dyn FnMut(Run<'_>),
+    ) -> Result<(), Fault> {
+        self.panels(index, block, blobs, &mut |panel| panel.runs().for_each(&mut *visit))
+    }
+
+    /// Like [`Reader::scan`], but visits short lines several at a time.
+    ///
+    /// # Errors
+    /// If the blob cannot be read.
+    pub fn panels(
+        &mut self,
+        index: u64,
+        [rows, cols]: [&Range<u64>; 2],
+        blobs: &dyn Blobs,
+        visit: &mut dyn FnMut(Panel<'_>),
     ) -> Result<(), Fault> {
         let view = self.view;
         // The upper triangle of a symmetric matrix is a second pass, in which rows and columns swap roles.
@@ -132,9 +178,13 @@ impl Reader {
             let is_column = view.is_column_major != is_mirrored;
             // A line is a row or a column, whichever is contiguous in the blob.
             let (lines, range_in_line) = if is_column { (cols, rows) } else { (rows, cols) };
-            // If the block leaves out little of each line, reading ahead across the gaps beats a read per line.
-            let is_dense = (view.line_length - length(range_in_line)) * view.number.bytes() <= GAP_BYTES_MAX;
-            for line in lines.clone() {
+            let are_lines_whole = !view.is_symmetric && length(range_in_line) == view.line_length;
+            let lines_per_panel =
+                if are_lines_whole { (PANEL_ENTRIES_MAX / view.line_length.max(1)).max(1) } else { 1 };
+            // In a batch, the next matrix is usually read next.
+            let dense_end = if view.count > 1 { view.count * view.lines } else { lines.end } * view.line_length;
+            for group in pieces(lines.clone(), lines_per_panel) {
+                let line = group.start;
                 // Of a symmetric matrix, only the lower triangle is read. Its diagonal belongs to the first pass only.
                 let stored = match (view.is_symmetric, view.is_column_major) {
                     (false, _) => range_in_line.clone(),
@@ -142,18 +192,23 @@ impl Reader {
                     (true, true) => range_in_line.start.max(line + u64::from(is_mirrored))..range_in_line.end,
                 };
                 let line_start = (index * view.lines + line) * view.line_length;
-                for run in pieces(stored.clone(), RUN_ENTRIES_MAX) {
-                    let read_ahead_end =
-                        if is_dense { view.count * view.lines * view.line_length } else { line_start + stored.end };
-                    let values = self.decode(line_start + run.start..line_start + run.end, read_ahead_end, blobs)?;
+                let read_ahead_end = if self.is_dense(range_in_line) { dense_end } else { line_start + stored.end };
+                for run in pieces(stored.clone(), PANEL_ENTRIES_MAX) {
+                    let first = line_start + run.start;
+                    let values = self.decode(first..first + length(&run) * length(&group), read_ahead_end, blobs)?;
                     let line = (line - lines.start) as usize;
                     let start = (run.start - range_in_line.start) as usize;
                     let (row, col) = if is_column { (start, line) } else { (line, start) };
-                    visit(Run { row, col, is_column, values });
+                    visit(Panel { row, col, is_column, run_length: length(&run) as usize, values });
                 }
             }
         }
         Ok(())
+    }
+
+    /// Returns whether a block leaves out so little of each line that reading across the gaps beats a read per line.
+    fn is_dense(&self, range_in_line: &Range<u64>) -> bool {
+        (self.view.line_length - length(range_in_line)) * self.view.number.bytes() <= GAP_BYTES_MAX
     }
 
     /// Decodes a range of the stored entries, reading ahead as far as entry `read_ahead_end`.
@@ -173,26 +228,56 @@ impl Reader {
         Ok(values)
     }
 
+    /// Reads a block of matrix `index` into `buffer`, in the order in which it is stored.
+    ///
+    /// # Errors
+    /// If the blob cannot be read.
+    pub fn operand<'b>(
+        &mut self,
+        index: u64,
+        block: [&Range<u64>; 2],
+        blobs: &dyn Blobs,
+        buffer: &'b mut Vec<f64>,
+    ) -> Result<Operand<'b>, Fault> {
+        let view = self.view;
+        let [rows, cols] = block.map(|range| length(range) as usize);
+        let is_column_major = view.is_column_major;
+        let (lines, range_in_line) = if is_column_major { (block[1], block[0]) } else { (block[0], block[1]) };
+        let stride = length(range_in_line) as usize;
+        let values = prefix(buffer, (rows * cols) as u64);
+        let are_lines_whole = stride as u64 == view.line_length;
+        let is_native = view.number == Number::F64 && cfg!(target_endian = "little") && !view.is_symmetric;
+        let is_read_large = if are_lines_whole { view.count == 1 } else { !self.is_dense(range_in_line) };
+        if is_native && is_read_large && !values.is_empty() {
+            // The stored bytes are the doubles themselves, so they are read straight into their place.
+            let entries_per_read = if are_lines_whole { values.len() } else { stride };
+            for (line, part) in lines.clone().zip(values.chunks_exact_mut(entries_per_read)) {
+                let first = (index * view.lines + line) * view.line_length + range_in_line.start;
+                blobs.read(&view.blob, view.first + 8 * first, bytemuck::cast_slice_mut(part))?;
+            }
+        } else {
+            self.panels(index, block, blobs, &mut |panel| {
+                let (line, start) = if is_column_major { (panel.col, panel.row) } else { (panel.row, panel.col) };
+                let places = &mut values[line * stride + start..];
+                if panel.is_column == is_column_major {
+                    places[..panel.values.len()].copy_from_slice(panel.values);
+                } else {
+                    // This is a mirrored run of a symmetric matrix.
+                    places.iter_mut().step_by(stride).zip(panel.values).for_each(|(place, value)| *place = *value);
+                }
+            })?;
+        }
+        Ok(Operand { values, rows, cols, stride, is_column_major })
+    }
+
     /// Returns a block of matrix `index` in row-major order.
     ///
     /// # Errors
     /// If the blob cannot be read.
     pub fn block(&mut self, index: u64, block: [&Range<u64>; 2], blobs: &dyn Blobs) -> Result<Vec<f64>, Fault> {
-        let [height, width] = block.map(|range| length(range) as usize);
-        let mut entries = Vec::with_capacity(height * width);
-        if !self.view.is_symmetric {
-            self.scan(index, block, blobs, &mut |run| entries.extend_from_slice(run.values))?;
-            return Ok(if self.view.is_column_major { transposed(&entries, height) } else { entries });
-        }
-        // A symmetric matrix is scanned as a mix of rows and columns, so each run has to be put in its place.
-        entries.resize(height * width, 0.0);
-        self.scan(index, block, blobs, &mut |run| {
-            let places = entries[run.row * width + run.col..].iter_mut().step_by(if run.is_column { width } else { 1 });
-            for (entry, value) in places.zip(run.values) {
-                *entry = *value;
-            }
-        })?;
-        Ok(entries)
+        let mut entries = Vec::new();
+        let Operand { rows, is_column_major, .. } = self.operand(index, block, blobs, &mut entries)?;
+        Ok(if is_column_major { transposed(&entries, rows) } else { entries })
     }
 }
 

@@ -90,6 +90,12 @@ pub struct Exposure {
 }
 
 impl Exposure {
+    /// Returns the approximate memory that the parsed file takes.
+    pub fn memory_bytes(&self) -> u64 {
+        let lists = self.locations.capacity() * size_of::<Location>() + self.steps.capacity() * size_of::<Step>();
+        (lists + self.labels.capacity()) as u64
+    }
+
     /// Parses the first `bytes_max` bytes of a file. Rows without a position or value are skipped with a warning.
     ///
     /// # Errors

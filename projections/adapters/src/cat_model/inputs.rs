@@ -18,6 +18,7 @@ use crate::waivers::Tolerance;
 use crate::warnings::Warnings;
 use alloc::boxed::Box;
 use alloc::string::String;
+use alloc::sync::Arc;
 use alloc::vec::Vec;
 use alloc::{format, vec};
 use forge_contract::adapter::{Blobs, Fault, SpecFault};
@@ -43,19 +44,25 @@ const ROW_FAULTS: [FailureCode; 5] = [
     FailureCode::OutOfRange,
 ];
 
+/// Parses the exposure file every time.
+pub const UNCACHED: ExposureCache<'static> = &|parse| parse().map(Arc::new);
+
 type Pieces<'a> = &'a mut dyn Iterator<Item = Result<Vec<u8>, Fault>>;
+
+/// Passes on a parsed exposure file, which several jobs may share. It is given the function that parses the file.
+pub type ExposureCache<'a> = &'a dyn Fn(&dyn Fn() -> Result<Exposure, Fault>) -> Result<Arc<Exposure>, Fault>;
 
 /// Parses the track file and the exposure file in full, and stores their encoded contents as blobs.
 ///
 /// # Errors
 /// Fails with the first problem in a file, or with an error of `blobs`. The problem's code is
 /// [`FailureCode::InvalidInput`] unless it is one of the [`DOUBTS`].
-pub fn parse(files: &Files, blobs: &dyn Blobs) -> Result<Parsed, Fault> {
+pub fn parse(files: &Files, blobs: &dyn Blobs, cache: ExposureCache<'_>) -> Result<Parsed, Fault> {
     // `read` blames every error on a file. A failure of the blob store is therefore recorded on the side, and returned
     // with its own code instead.
     let failure = core::cell::RefCell::new(None);
     let recording_blobs = Watched { blobs, failure: &failure };
-    read(files, &recording_blobs, u64::MAX, &|pieces| Ok(recording_blobs.put(pieces)?.0)).map_err(|faults| {
+    read(files, &recording_blobs, u64::MAX, cache, &|pieces| Ok(recording_blobs.put(pieces)?.0)).map_err(|faults| {
         let SpecFault { pointer, code, detail, fix } = &faults[0];
         let code = if DOUBTS.contains(&code.name()) { *code } else { FailureCode::InvalidInput };
         let fix = fix.as_deref().unwrap_or_default();
@@ -75,7 +82,7 @@ pub fn check(files: &Files, blobs: &dyn Blobs) -> Result<Parsed, Vec<SpecFault>>
         }
         Ok(Digest::default())
     };
-    read(files, blobs, HUB_BYTES_MAX, &discard)
+    read(files, blobs, HUB_BYTES_MAX, UNCACHED, &discard)
 }
 
 /// Wraps a blob store and records its last failure, so that a storage error is not mistaken for an error in an input
@@ -118,17 +125,18 @@ fn read(
     files: &Files,
     blobs: &dyn Blobs,
     bytes_max: u64,
+    cache: ExposureCache<'_>,
     store: &dyn Fn(Pieces<'_>) -> Result<Digest, Fault>,
 ) -> Result<Parsed, Vec<SpecFault>> {
     let mut parsed = Parsed::default();
     // The locations are dropped before the tracks are read, so that the two never take memory together.
-    let exposure = Exposure::read(blobs, files, bytes_max).and_then(|exposure| {
+    let exposure = cache(&|| Exposure::read(blobs, files, bytes_max)).and_then(|exposure| {
         parsed.exposure.blob = store(&mut exposure.encode().map(Ok))?;
         parsed.labels = store_texts(&exposure.labels, store)?;
         parsed.exposure.points = exposure.locations.len() as u32;
         parsed.exposure.steps = exposure.step_count();
         parsed.exposure.total_value = exposure.total_value;
-        Ok((Screening::new(files, &exposure.locations), exposure.warnings))
+        Ok((Screening::new(files, &exposure.locations), exposure.warnings.clone()))
     });
     // Read the tracks even if the exposure is invalid, so that the errors in both files are reported together.
     let (mut screening, exposure) = match exposure {

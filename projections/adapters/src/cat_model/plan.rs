@@ -158,7 +158,7 @@ pub fn first(spec: &Spec, hints: PlanHints, blobs: &dyn Blobs) -> Result<Plan, F
         return Ok(Plan { shard_count: 1, body: encode(&Stage::Parse { files, file_bytes }), last: false });
     }
     memory::reserve_inputs(spec, blobs)?;
-    events(spec, inputs::parse(&files, blobs)?, hints, blobs)
+    events(spec, inputs::parse(&files, blobs, inputs::UNCACHED)?, hints, blobs)
 }
 
 /// Plans the stage that computes the event loss table, from the result of the shard that parsed the input files.

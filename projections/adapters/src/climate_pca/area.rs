@@ -1,11 +1,11 @@
 //! Grid cell areas that the user supplies as weights, and how they are matched to the grid of the analysed variable.
 //!
-//! The areas may be in a NetCDF file, which the hub never parses. They are therefore read by the shard that converts
+//! The areas may be in a NetCDF file, which the hub never parses. They are therefore read by the shard that describes
 //! the first input file.
 
 use super::annotations::Annotations;
-use super::anomalies::bits_of;
 use super::grid::{Coordinate, Grid};
+use super::means::bits_of;
 use super::members::{Members, field_fault};
 use super::source::{Format, Source};
 use super::spec::{Mask, Selection, Spec};
@@ -101,12 +101,12 @@ pub fn array_on(
     Ok((axes, values))
 }
 
-/// Returns the area of each point of `grid`, given the stored values (`slab`) of the NetCDF variable that holds the
+/// Returns the area of each point of `grid`, given the first sample of the NetCDF variable that holds the
 /// areas. The areas are returned in canonical order (latitude and longitude last, and every coordinate ascending).
 ///
 /// # Errors
 /// `bad_area` if the variable is not on the grid, or its values are not areas.
-pub fn of_source(grid: &Grid, field: &Annotations, source: &Source, slab: &[u8]) -> Result<Vec<f64>, SpecFault> {
+pub fn of_source(grid: &Grid, field: &Annotations, source: &Source, stored: &[f64]) -> Result<Vec<f64>, SpecFault> {
     let name = &source.contents.variable;
     let samples = source.contents.samples;
     if samples > 1 {
@@ -128,12 +128,9 @@ pub fn of_source(grid: &Grid, field: &Annotations, source: &Source, slab: &[u8])
         let detail = format!("the labels (`{labels}`) of `{name}` do not match those of the field");
         return Err(fault(detail, "give the areas the same labels, in the same order"));
     }
-    let mut stored = vec![0.0; source.sample_values() as usize];
-    source.decoding.decode(slab, f64::NAN, &mut stored);
-    source.merge_versions(&mut stored);
     let mut values = vec![0.0; field_grid.points() as usize];
     // The two files may store the points in different orders. Walk both in canonical order to pair them up.
-    for (to, from) in field_grid.order(false).into_iter().zip(area_grid.order(false)) {
+    for (to, from) in field_grid.order().into_iter().zip(area_grid.order()) {
         values[to as usize] = stored[from as usize];
     }
     spread(grid, &axes, &values)

@@ -66,7 +66,7 @@ impl Decoding {
     }
 
     /// Decodes stored values into `out`, with `marker` (NaN or infinity) for fill values and invalid ones.
-    #[inline]
+    #[inline(always)]
     pub fn decode(&self, bytes: &[u8], marker: f64, out: &mut [f64]) {
         self.number.decode(bytes, out);
         for missing in self.missing.iter().copied() {

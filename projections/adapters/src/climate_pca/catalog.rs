@@ -1,6 +1,7 @@
-//! Combines the descriptions of all input files into the *catalog*, which holds what the later stages need besides the
+//! Combines the descriptions of all input files into the *catalog*, which holds what the hub needs besides the
 //! data values: the grid, weights, times and unit conversions.
 
+use super::blocks::Blocks;
 use super::calendar::Times;
 use super::grid::{Coordinate, Grid, ROUNDING_DEGREES};
 use super::members::{Members, field_fault};
@@ -21,6 +22,8 @@ use serde::{Deserialize, Serialize};
 /// Maximum total number of means and trend slopes that a job may compute: the number of grid points times the number of
 /// means and trends at each point.
 pub const MEANS_MAX: u64 = 1 << 29;
+/// Maximum number of values in all input files together.
+const VALUES_MAX: u64 = 1 << 35;
 /// Maximum number of different problems of individual files, besides the first with each code.
 const FILE_WARNINGS_MAX: usize = 16;
 
@@ -36,14 +39,14 @@ pub struct Span {
     pub offset: f64,
 }
 
-/// Everything that the later stages need to know about the input files besides their values, such as the grid, weights,
+/// Everything that the hub needs to know about the input files besides their values, such as the grid, weights,
 /// times and units.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug)]
 pub struct Catalog {
     pub size: Size,
     /// The first input file's grid, which the outputs use.
     pub grid: Grid,
-    /// For each grid point, in the order in which the converted data stores them, the point's index in the outputs.
+    /// For each grid point, in canonical order, the point's index in the outputs.
     /// `weights` has each point's weight in the same order, or NaN if it is unknown.
     pub order: Vec<u32>,
     pub weights: Vec<f64>,
@@ -60,6 +63,8 @@ pub struct Catalog {
     /// The largest spacing between representable values in any input file (see [`Contents::resolution`]), in the first
     /// file's units. A mode whose variance could be due to this rounding gets a warning.
     pub resolution: f64,
+    /// An upper bound on the magnitude of any value, in the same units.
+    pub magnitude: f64,
     pub warnings: Vec<String>,
 }
 
@@ -86,6 +91,15 @@ impl Catalog {
             };
             let detail = format!("2 to {SAMPLES_MAX} samples are required, got {samples}");
             return Err(field_fault(members.pointer(), code, detail, fix));
+        }
+        if samples * points > VALUES_MAX {
+            let detail = format!("{samples} samples of {points} grid points exceed the limit of {VALUES_MAX} values");
+            return Err(field_fault(
+                members.pointer(),
+                FailureCode::TooLarge,
+                detail,
+                "use a coarser grid or fewer samples",
+            ));
         }
         cf::check_members(files.iter().map(|file| file.members).sum())?;
         let held_bytes: u64 = files.iter().map(Contents::memory_bytes).sum();
@@ -116,10 +130,12 @@ impl Catalog {
                 weights(spec, &grid, given_latitudes.as_ref().or(grid.latitude.as_ref()), is_netcdf, &mut warnings)?
             }
         };
-        let order = grid.order(false);
+        let order = grid.order();
         grid.latitude = given_latitudes.or(grid.latitude);
         let warnings = problem::judge(spec, members, warnings)?;
         let resolution = spans.iter().map(|span| files[span.file].resolution * span.scale).fold(0.0, f64::max);
+        let magnitude = |span: &Span| files[span.file].magnitude * span.scale + span.offset.abs();
+        let magnitude = spans.iter().map(magnitude).fold(0.0, f64::max);
         let divisor = samples - lost_degrees;
         let units = files[0].units.clone();
         Ok(Catalog {
@@ -134,32 +150,26 @@ impl Catalog {
             divisor,
             units,
             resolution,
+            magnitude,
             warnings,
         })
-    }
-
-    /// Returns the index of the member (an input file, or one ensemble member within a file) that a sample belongs to.
-    pub fn member_of(&self, sample: u64) -> usize {
-        self.spans.partition_point(|span| span.first <= sample) - 1
-    }
-
-    /// Returns what is needed to remove the trend from a sample: the index of the trend's slope among the values fitted
-    /// at each grid point, and the time to multiply the slope by. Returns `None` if the job removes no trends.
-    pub fn trend_of(&self, sample: u64) -> Option<(u32, f64)> {
-        let time = *self.trend_times.get(sample as usize)?;
-        let trend = if self.size.trends > 1 { self.member_of(sample) } else { 0 };
-        Some((self.size.groups as u32 + trend as u32, time))
     }
 
     /// Reorders one value per grid point from the internal (canonical) order into the order of the outputs, which is
     /// that of the first input file.
     pub fn in_output_order(&self, values: impl Iterator<Item = f64>) -> Vec<f64> {
-        let mut arranged = vec![0.0; self.order.len()];
-        for (index, value) in self.order.iter().zip(values) {
-            arranged[*index as usize] = value;
-        }
-        arranged
+        arranged(&self.order, values)
     }
+}
+
+/// Puts each of `values` at its index in `order`.
+#[inline]
+pub fn arranged(order: &[u32], values: impl Iterator<Item = f64>) -> Vec<f64> {
+    let mut arranged = vec![0.0; order.len()];
+    for (index, value) in order.iter().zip(values) {
+        arranged[*index as usize] = value;
+    }
+    arranged
 }
 
 /// Checks that the files' latitudes can give each grid point one weight.
@@ -264,7 +274,7 @@ fn size(spec: &Spec, members: &Members, spans: &[Span], points: u64, groups: u64
         let fix = "use a coarser grid, `center=grand` or `deseasonalize=monthly`";
         return Err(field_fault(members.pointer(), FailureCode::TooLarge, detail, fix));
     }
-    let needed_mib = memory::solver_bytes(size) >> 20;
+    let needed_mib = memory::solver_bytes(size, Blocks::along_longer_side(size)) >> 20;
     let limit_mib = memory::SOLVER_BYTES_MAX >> 20;
     if needed_mib > limit_mib {
         let detail =

@@ -1,16 +1,14 @@
 //! The last step of a `climate_pca` job: checks that the computed modes are usable, and writes the output files and the
 //! result document.
 
-use super::annotations::Annotations;
-use super::anomalies::{Anomalies, bytes_of};
-use super::plan::{check_mask, results};
+use super::history::History;
 use super::result::ClimatePcaResult;
 use super::sampling::{Spectrum, north_factor};
 use super::solution::Solution;
 use super::spec::{Output, Spec};
-use super::stage::{Size, Stage, Step};
-use super::{convert, export, memory, modes};
-use crate::npy::{Dtype, Header};
+use super::stage::Size;
+use super::{audit, export, means, memory, modes};
+use crate::npy::{Dtype, Header, bytes_of};
 use alloc::vec;
 use alloc::vec::Vec;
 use forge_contract::adapter::{Blobs, Fault, JobProgress};
@@ -20,28 +18,27 @@ use forge_spec::results::{Document, File, Float};
 /// Returns the serialized result document, which depends only on the spec and the inputs.
 ///
 /// # Errors
-/// If a blob cannot be read or stored, or see [`modes::check`].
+/// If a blob cannot be read or stored, if the modes fail their [`audit`], or see [`modes::check`].
 pub fn document(past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fault> {
     let spec: Spec = parse_checked(past.spec);
-    // The solve stage has one shard, whose first blob is the solution.
-    let solved = past.stages.iter().rev().find_map(|done| match Stage::decode(done.plan) {
-        Stage::Compute(matrix, Step::Solve { .. }) => Some((matrix, results(done)[0].0[0])),
-        _ => None,
-    });
-    let (matrix, solution) = solved.expect("every job has a solve stage");
+    let history = History::of(past);
+    let (matrix, solution) = history.solution();
     let size = matrix.size;
-    let annotations = annotations(&spec, past, blobs)?;
-    let held = memory::annotations_bytes(annotations.bytes());
-    memory::reserve(blobs, held + memory::catalog_bytes(size.samples, size.points) + 24 * size.samples * size.modes)?;
-    let anomalies = Anomalies::open(&matrix, blobs)?;
-    let catalog = &anomalies.catalog;
+    let (inputs, mask_warning) = history.surveyed(&spec, &matrix, blobs)?;
+    memory::reserve(blobs, inputs.memory_bytes + 24 * size.samples * size.modes)?;
+    let catalog = &inputs.catalog;
+    let solution = Solution::open(blobs, solution, &matrix)?;
+    if !audit::passes(&matrix, catalog, &solution)? {
+        return Err(Fault::wrong_output(history.computing_shards()));
+    }
     let mut warnings = catalog.warnings.clone();
-    warnings.extend(check_mask(&spec, &anomalies, blobs)?);
-    warnings.extend(modes::check(&spec, catalog, solution, blobs)?);
-    warnings.extend(annotations.warnings());
-    let solution = Solution::open(blobs, solution, size)?;
+    warnings.extend(mask_warning);
+    warnings.extend(modes::check(&spec, catalog, &solution)?);
+    if spec.wants(Output::Netcdf) {
+        warnings.extend(inputs.annotations.warnings());
+    }
     // A mean is finite exactly at the points that are not masked, so the first group's means serve as the mask.
-    let mask = anomalies.means(blobs, 0, 0..size.points)?;
+    let mask = means::read(&matrix, 0, 0..size.points, blobs)?;
 
     let mut result = ClimatePcaResult { warnings, ..statistics(&solution, size, catalog.divisor, &mask)? };
 
@@ -67,13 +64,10 @@ pub fn document(past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fa
         result.pcs = Some(header.store(core::iter::once(Ok(bytes_of(&pcs))), blobs)?.into());
     }
     if spec.wants(Output::Netcdf) {
-        result.netcdf = Some(export::store(catalog, &annotations, &result, pcs, eofs(), blobs)?.into());
+        result.netcdf = Some(export::store(catalog, &inputs.annotations, &result, pcs, eofs(), blobs)?.into());
     }
-    if spec.wants(Output::Reconstruction)
-        && let Some(done) = past.stages.last()
-    {
-        let files =
-            results(done).into_iter().map(|file| Ok(File { digest: file.0[0], bytes: blobs.bytes(&file.0[0])? }));
+    if spec.wants(Output::Reconstruction) {
+        let files = history.last_results().into_iter().map(|digest| Ok(File { digest, bytes: blobs.bytes(&digest)? }));
         result.reconstruction = Some(files.collect::<Result<_, Fault>>()?);
     }
     Ok(result.encode())
@@ -111,15 +105,4 @@ fn statistics(solution: &Solution<'_>, size: Size, divisor: u64, mask: &[f64]) -
         reconstruction: None,
         warnings: Vec::new(),
     })
-}
-
-/// Returns the input files' metadata that is copied to the NetCDF output. It is read again from the results of the
-/// conversion stages. Storing it in the catalog would make every shard load it.
-fn annotations(spec: &Spec, past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Annotations, Fault> {
-    if !spec.wants(Output::Netcdf) {
-        return Ok(Annotations::default());
-    }
-    let conversions = past.stages.iter().filter(|done| matches!(Stage::decode(done.plan), Stage::Convert(_)));
-    let converted: Vec<_> = conversions.flat_map(results).collect();
-    Ok(convert::combine(spec, &converted, blobs)?.annotations)
 }

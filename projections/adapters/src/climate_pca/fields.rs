@@ -14,7 +14,7 @@ pub fn describe() -> Kind {
         fields: vec![
             optional(
                 "members",
-                list(Type::Blob, 1..=MEMBERS_MAX),
+                list(Type::File, 1..=MEMBERS_MAX),
                 "Input files on a common grid: consecutive parts of one record, or ensemble members. A NetCDF file \
                  may hold a whole ensemble along a dimension such as `member`. Required unless `manifest` is given.",
             ),
@@ -48,7 +48,7 @@ pub fn describe() -> Kind {
             ),
             optional(
                 "area",
-                Type::Blob,
+                Type::File,
                 "Cell areas in any unit, instead of `weights`: a NetCDF file such as CMIP's `areacello`, or a `.npy` \
                  file with one value per grid row or per grid point. Anomalies are weighted by √(area / largest area).",
             ),

@@ -54,6 +54,72 @@ impl Coordinate {
     }
 }
 
+/// How a file's points are put into canonical order. It lists the grid's axes from the slowest to the fastest, each with
+/// its indices in the order in which they are visited.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PointOrder(#[serde(deserialize_with = "at_most::<_, _, AXES_MAX>")] pub Vec<(usize, Vec<u32>)>);
+
+impl PointOrder {
+    /// Returns the order that leaves the points of a grid as they are.
+    pub fn unchanged(grid: &Grid) -> PointOrder {
+        PointOrder(grid.axes.iter().map(|(_, length)| Vec::from_iter(0..*length as u32)).enumerate().collect())
+    }
+
+    /// Returns whether an order from an untrusted source has this many points, and refers only to existing ones.
+    pub fn is_consistent(&self, points: u64) -> bool {
+        let is_in_range = |indices: &[u32]| indices.iter().all(|index| (*index as usize) < indices.len());
+        (0..self.0.len()).all(|axis| self.0.iter().any(|(listed, _)| *listed == axis))
+            && self.0.iter().all(|(_, indices)| is_in_range(indices))
+            && self.0.iter().map(|(_, indices)| indices.len() as u64).fold(1, u64::saturating_mul) == points
+    }
+
+    /// Returns the length of each axis, in the file's order.
+    pub fn shape(&self) -> Vec<u64> {
+        let mut shape = vec![0; self.0.len()];
+        self.0.iter().for_each(|(axis, indices)| shape[*axis] = indices.len() as u64);
+        shape
+    }
+
+    /// Returns each point's index in a row-major array over the axes `spanned`.
+    fn indices(&self, spanned: &[usize]) -> Vec<u32> {
+        let shape = self.shape();
+        let mut offsets = vec![0];
+        // Expand the offsets one axis at a time. An axis that the array lacks has stride 0, so its values repeat.
+        for (axis, indices) in &self.0 {
+            let stride: usize = match spanned.iter().position(|other| other == axis) {
+                Some(position) => spanned[position + 1..].iter().map(|inner| shape[*inner] as usize).product(),
+                None => 0,
+            };
+            let mut expanded = Vec::with_capacity(offsets.len() * indices.len());
+            for outer in offsets.iter() {
+                expanded.extend(indices.iter().map(|index| outer + index * stride as u32));
+            }
+            offsets = expanded;
+        }
+        offsets
+    }
+
+    /// Returns each point's index in a row-major array over all axes.
+    pub fn file_indices(&self) -> Vec<u32> {
+        self.indices(&Vec::from_iter(0..self.0.len()))
+    }
+
+    /// Returns a point's index along each axis, in the file's order.
+    pub fn position(&self, mut point: u64) -> Vec<u64> {
+        let mut position = vec![0; self.0.len()];
+        for (axis, indices) in self.0.iter().rev() {
+            position[*axis] = indices[(point % indices.len() as u64) as usize].into();
+            point /= indices.len() as u64;
+        }
+        position
+    }
+
+    /// Returns the memory that this order takes.
+    pub fn memory_bytes(&self) -> usize {
+        self.0.iter().map(|(_, indices)| 64 + size_of_val(&indices[..])).sum()
+    }
+}
+
 /// `rem_euclid(360.0)`, which `core` lacks.
 pub fn wrap(degrees: f64) -> f64 {
     let rest = degrees % 360.0;
@@ -69,12 +135,6 @@ impl Grid {
     /// Returns the number of grid points, saturating on overflow.
     pub fn points(&self) -> u64 {
         self.axes.iter().fold(1, |points, (_, length)| points.saturating_mul(*length))
-    }
-
-    /// Returns the index along each axis of a point in the file's order.
-    pub fn position(&self, point: u64) -> Vec<u64> {
-        let shape = self.shape();
-        (0..shape.len()).map(|axis| point / shape[axis + 1..].iter().product::<u64>() % shape[axis]).collect()
     }
 
     /// Returns all coordinates, ending with latitude and longitude.
@@ -121,9 +181,8 @@ impl Grid {
         self.latitude.iter().chain(&self.longitude).all(|angles| angles.axes.len() <= 1 && is_evenly_spaced(angles))
     }
 
-    /// Returns the order in which the grid's points are stored after conversion: the axes with latitude and longitude
-    /// last, each with its indices sorted so that its coordinate ascends.
-    fn canonical(&self) -> Vec<(usize, Vec<usize>)> {
+    /// Returns the canonical order of the grid's points.
+    pub fn canonical(&self) -> PointOrder {
         // The axes of a rectilinear latitude and longitude go last, and the others keep their order.
         let lat_lon_axes = self.rectilinear_axes();
         let mut axes: Vec<usize> = (0..self.axes.len()).collect();
@@ -137,40 +196,24 @@ impl Grid {
                 self.latitude.iter().chain(&self.others).find(is_along_axis).map(|found| found.values.clone());
             // Longitudes sort eastward from 0°. The margin keeps one that was rounded to just below 0° in first place.
             let eastward = |found: &Coordinate| found.values.iter().map(|east| wrap(east + ROUNDING_DEGREES)).collect();
-            let mut indices: Vec<usize> = (0..self.axes[axis].1 as usize).collect();
+            let mut indices: Vec<u32> = (0..self.axes[axis].1 as u32).collect();
             if let Some(keys) = non_longitude_keys.or_else(|| self.longitude.iter().find(is_along_axis).map(eastward)) {
-                indices.sort_by(|a, b| f64::total_cmp(&keys[*a], &keys[*b]));
+                indices.sort_by(|a, b| f64::total_cmp(&keys[*a as usize], &keys[*b as usize]));
             }
             (axis, indices)
         };
-        axes.into_iter().map(with_ascending_indices).collect()
+        PointOrder(axes.into_iter().map(with_ascending_indices).collect())
     }
 
     /// Returns each grid point's index in a row-major array over the axes `spanned`. The points are listed in canonical
     /// order (latitude and longitude last, and every coordinate ascending).
     pub fn indices(&self, spanned: &[usize]) -> Vec<u32> {
-        let mut offsets = vec![0];
-        // Expand the offsets one axis at a time. An axis that the array lacks has stride 0, so its values repeat.
-        for (axis, indices) in self.canonical() {
-            let stride: usize = match spanned.iter().position(|other| *other == axis) {
-                Some(position) => spanned[position + 1..].iter().map(|inner| self.axes[*inner].1 as usize).product(),
-                None => 0,
-            };
-            let mut expanded = Vec::with_capacity(offsets.len() * indices.len());
-            for outer in offsets.iter() {
-                expanded.extend(indices.iter().map(|index| outer + (index * stride) as u32));
-            }
-            offsets = expanded;
-        }
-        offsets
+        self.canonical().indices(spanned)
     }
 
-    /// Returns each grid point's index within a sample as the file stores it. The points are listed in canonical order
-    /// (latitude and longitude last, and every coordinate ascending).
-    pub fn order(&self, is_fortran: bool) -> Vec<u32> {
-        let axes = 0..self.axes.len();
-        let slowest_first: Vec<usize> = if is_fortran { axes.rev().collect() } else { axes.collect() };
-        self.indices(&slowest_first)
+    /// Returns each grid point's index in a row-major array over all axes. The points are listed in canonical order.
+    pub fn order(&self) -> Vec<u32> {
+        self.canonical().file_indices()
     }
 
     /// Checks that another file's grid has the same points, although the file may store them in a different order.
@@ -183,7 +226,7 @@ impl Grid {
         }
         let differs = |code, detail: String| Err(file_fault(code, detail, "regrid the files to a common grid"));
         let [(our_names, our_lengths), (their_names, their_lengths)] = [self, other].map(|grid| {
-            let axes = grid.canonical().into_iter().map(|(axis, _)| grid.axes[axis].clone());
+            let axes = grid.canonical().0.into_iter().map(|(axis, _)| grid.axes[axis].clone());
             axes.collect::<(Vec<String>, Vec<u64>)>()
         });
         // Axes may have other names, but a name that both grids use must be in the same position.

@@ -4,28 +4,42 @@
 //! A *member* is an input file, or one index of its member dimension if it has one. A *sample* is one time step of one
 //! member, and a *point* one grid point. Y is the samples × points matrix of weighted anomalies, member by member.
 //!
-//! | Stage | A shard computes | Afterwards, the hub |
+//! Y is never stored. Agents read [`blocks`] of it from the input files, and keep them in memory if they can. The modes
+//! follow from the eigenvectors of a Gram matrix G, which is Y Yᵀ or Yᵀ Y, and each block contributes one term to G.
+//!
+//! | Step | Shards | A shard computes |
 //! |---|---|---|
-//! | convert | plain rows of floats from a run of files | compares their descriptions and writes the [`catalog`] |
-//! | mean | the means, the trends and the mask of some points | |
-//! | gram | a tile of Y Yᵀ or Yᵀ Y, if one of them is small enough | |
-//! | solve | all modes and their residuals | writes the EOFs and PCs |
-//! | reconstruct | one member's field from the modes, if requested | |
+//! | describe | runs of files | where the files store their values; the hub then writes the [`design`] |
+//! | survey, means | blocks | the means, the trends and the mask, and [`findings`] about the values |
+//! | gram, solve | blocks, one | a term of G, and then the eigenvectors of G, if G is small |
+//! | multiply, advance | blocks, one | otherwise, a term of G V, and then better vectors V, until they converge |
+//! | project | blocks | the projection of its lines onto the eigenvectors |
+//! | finish | one | the modes and their residuals; the hub then [audits](audit) them and writes the outputs |
+//! | reconstruct | members | one member's field from the modes, if requested |
+//!
+//! A small job does all steps from the survey to the finish in one shard, with the same result.
 
 pub mod annotations;
-pub mod anomalies;
 pub mod area;
 pub mod array;
 pub mod attributes;
+pub mod audit;
+pub mod blocks;
 pub mod calendar;
 pub mod catalog;
 pub mod cf;
-pub mod convert;
+mod cost;
+pub mod describe;
+pub mod design;
 mod document;
+mod estimate;
 mod export;
 pub(crate) mod fields;
+pub mod findings;
 pub mod grid;
+mod history;
 pub mod map;
+pub mod means;
 pub mod members;
 pub mod memory;
 mod modes;
@@ -38,11 +52,15 @@ pub mod solution;
 pub mod source;
 pub mod spec;
 pub mod stage;
+pub mod storage;
 pub mod time_axis;
 mod timeline;
+pub mod trailer;
 mod units;
 pub mod verify;
 
+use crate::released::climate_pca::Plan as ReleasedPlan;
+use crate::released::{self, Released};
 use crate::shard_results::{ENTRY_BYTES, ShardResults};
 use alloc::boxed::Box;
 use alloc::vec;
@@ -58,7 +76,7 @@ use forge_spec::faults::Faults;
 use forge_spec::json;
 use serde_json::Value;
 use spec::{Output, Spec};
-use stage::{ORDER_MAX, Payload, ShardResult, Stage, Step};
+use stage::{Payload, ShardResult, Stage, Step};
 
 /// The failure codes for a defect in an input file. Such a failure is not retried, and its message already says how to
 /// fix the file.
@@ -90,13 +108,12 @@ const SANDBOX_FAULTS: [(FailureCode, &str); 4] = [
     ),
     (
         FailureCode::OutOfMemory,
-        "the NetCDF file is corrupt, or its chunks or time steps are very large for its size; rewrite the variable \
-         without compression (`nccopy -d 0 -V NAME`)",
+        "the NetCDF file is corrupt, or it has very many chunks or very large coordinates for its size; rewrite the \
+         variable without compression (`nccopy -d 0 -V NAME`)",
     ),
     (
         FailureCode::DiskLimit,
-        "a time step is very large for the size of the NetCDF file; rewrite the file without compression (`nccopy -d \
-         0`)",
+        "the NetCDF file is corrupt, or it has very many chunks; rewrite it with larger chunks (`nccopy -c`)",
     ),
     (
         FailureCode::TimeLimit,
@@ -110,9 +127,33 @@ const DATA_FAULTS: [(FailureCode, &str); 7] = [
     (FailureCode::MaskDiffers, "fill in the missing values"),
     (FailureCode::NotConverged, "request fewer modes"),
     (FailureCode::RankDeficient, "check that `var` varies in time, or request fewer modes"),
-    (FailureCode::TooLarge, "split large files by time, or use a coarser grid or fewer samples"),
+    (FailureCode::TooLarge, "use a coarser grid or fewer samples"),
     (FailureCode::ValueTooLarge, "if the large value is a fill value, declare it as `_FillValue`"),
 ];
+
+/// What a plan contributes to a job's metadata.
+pub(crate) struct Overview {
+    pub stage: &'static str,
+    /// The dimensions, and how the modes are found: from the Gram matrix of the samples (`dual`) or of the points
+    /// (`primal`), or by iterating on the data (`krylov`).
+    pub problem: Option<(stage::Size, &'static str)>,
+    pub outline: Option<map::Outline>,
+}
+
+impl Overview {
+    fn of(stage: Stage) -> Overview {
+        let name = stage.name();
+        let Stage::Compute(matrix, step) = stage else { return Overview { stage: name, problem: None, outline: None } };
+        let route = match matrix.blocks.split {
+            _ if !matrix.blocks.forms_gram(matrix.size) => "krylov",
+            blocks::Split::Points => "dual",
+            blocks::Split::Samples => "primal",
+        };
+        let outline =
+            if let Step::Whole { outline } | Step::Finish { outline, .. } = step { Some(outline) } else { None };
+        Overview { stage: name, problem: Some((matrix.size, route)), outline }
+    }
+}
 
 /// Adapter for the `climate_pca` kind.
 #[derive(Clone, Copy, Debug, Default)]
@@ -124,7 +165,7 @@ impl Adapter for ClimatePca {
     }
 
     fn version(&self) -> u16 {
-        8
+        9
     }
 
     fn model(&self) -> ExecutionModel<'_> {
@@ -140,7 +181,7 @@ impl Adapter for ClimatePca {
     }
 
     fn check_inputs(&self, spec: &[u8], blobs: &dyn Blobs) -> Result<(), Vec<SpecFault>> {
-        convert::check_headers(&parse_checked(spec), blobs).map_err(|fault| vec![fault])
+        describe::check_headers(&parse_checked(spec), blobs).map_err(|fault| vec![fault])
     }
 
     fn manifest(&self, spec: &[u8]) -> Option<Digest> {
@@ -161,36 +202,40 @@ impl Adapter for ClimatePca {
     }
 
     fn shard_costs(&self, _spec: &[u8], plan: &Plan) -> ShardCosts {
-        plan::costs(&Stage::decode(&plan.body))
+        match ReleasedPlan::decode(&plan.body) {
+            Some(plan) => plan.costs(),
+            None => cost::costs(&Stage::decode(&plan.body)),
+        }
     }
 
     fn shard_resources(&self, _spec: &[u8], plan: &Plan) -> Resources {
-        memory::resources(&Stage::decode(&plan.body))
+        if released::is_current(&plan.body) {
+            memory::resources(&Stage::decode(&plan.body))
+        } else {
+            ReleasedPlan::RESOURCES
+        }
     }
 
     fn metadata(&self, spec: &[u8], plans: &[&[u8]]) -> Metadata {
         let spec: Spec = parse_checked(spec);
-        let mut metadata =
-            json::object([("stage", plans.last().map_or("convert", |plan| Stage::decode(plan).name()).into())]);
+        let mut metadata = json::object([("stage", "describe".into())]);
         if let Some(members) = &spec.members {
             metadata.insert("members".into(), members.len().into());
         }
-        // Search only the last two plans for the solve stage, since at most a reconstruction follows it.
-        for plan in plans.iter().rev().take(2) {
-            let Stage::Compute(matrix, step) = Stage::decode(plan) else { continue };
-            let size = matrix.size;
-            // The route says how the modes are found: from the Gram matrix of the samples (dual) or of the points
-            // (primal), or iteratively (krylov) if that matrix would be too large.
-            let route = if size.is_dual() { "dual" } else { "primal" };
-            metadata.extend(json::object([
-                ("samples", size.samples.into()),
-                ("points", size.points.into()),
-                ("modes", size.modes.into()),
-                ("route", if size.order() > ORDER_MAX { "krylov" } else { route }.into()),
-            ]));
-            if spec.wants(Output::Eofs)
-                && let Step::Solve { outline, .. } = step
-            {
+        // The last two plans suffice, since at most a reconstruction follows the plan that has the grid's outline.
+        for plan in &plans[plans.len().saturating_sub(2)..] {
+            let overview =
+                ReleasedPlan::decode(plan).map_or_else(|| Overview::of(Stage::decode(plan)), ReleasedPlan::overview);
+            metadata.insert("stage".into(), overview.stage.into());
+            if let Some((size, route)) = overview.problem {
+                metadata.extend(json::object([
+                    ("samples", size.samples.into()),
+                    ("points", size.points.into()),
+                    ("modes", size.modes.into()),
+                    ("route", route.into()),
+                ]));
+            }
+            if let Some(outline) = overview.outline.filter(|_| spec.wants(Output::Eofs)) {
                 metadata.insert("grid".into(), serde_json::to_value(outline).expect("an outline is JSON"));
             }
         }
@@ -216,11 +261,12 @@ impl Adapter for ClimatePca {
         Stage::decode(plan).blobs(shard)
     }
 
+    fn reads_any_input(&self, _spec: &[u8], plan: &[u8]) -> bool {
+        matches!(Stage::decode(plan), Stage::Compute(_, step) if step.reads_blocks() || matches!(step, Step::Whole { .. }))
+    }
+
     fn shard_uploads(&self, _spec: &[u8], plan: &[u8], shard: ShardIndex) -> UploadLimit {
-        match Stage::decode(plan) {
-            Stage::Convert(_) => convert::UPLOAD_LIMIT,
-            stage => UploadLimit::one_blob(memory::result_bytes(&stage, shard as usize)),
-        }
+        memory::uploads(&Stage::decode(plan), shard as usize)
     }
 
     fn check_result(&self, _spec: &[u8], plan: &[u8], _shard: ShardIndex, result: &[u8]) -> u32 {
@@ -245,14 +291,22 @@ impl Adapter for ClimatePca {
 
 impl Reducer for ClimatePca {
     fn stage_count(&self, spec: &[u8], first: &[u8]) -> u32 {
-        let conversions = if let Stage::Convert(conversion) = Stage::decode(first) { conversion.stages } else { 0 };
-        // The means, the Gram matrix and the solution take a stage each, and so does a reconstruction.
-        conversions + if parse_checked::<Spec>(spec).wants(Output::Reconstruction) { 4 } else { 3 }
+        let Stage::Describe(first) = Stage::decode(first) else { return 1 };
+        estimate::stage_count(&parse_checked(spec), &first)
     }
 
     fn later_stages(&self, spec: &[u8], first: &[u8], blobs: &dyn Blobs) -> Result<Vec<LaterStage>, Fault> {
-        let Stage::Convert(first) = Stage::decode(first) else { return Ok(Vec::new()) };
-        plan::later_stages(&parse_checked(spec), first, blobs)
+        let Stage::Describe(first) = Stage::decode(first) else { return Ok(Vec::new()) };
+        estimate::later_stages(&parse_checked(spec), first, blobs)
+    }
+
+    fn kept_bytes(&self, _spec: &[u8], plan: &[u8]) -> u64 {
+        match released::is_current(plan).then(|| Stage::decode(plan)) {
+            Some(Stage::Compute(matrix, step)) if step.reads_blocks() => {
+                matrix.value_bytes * matrix.shard_lines.min(matrix.blocks.lines) * matrix.blocks.order
+            }
+            _ => 0,
+        }
     }
 
     fn reduce(&self, past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fault> {
@@ -260,12 +314,23 @@ impl Reducer for ClimatePca {
     }
 
     fn accumulator_bytes_max(&self, spec: &[u8], plan: &Plan) -> u64 {
-        let digests = self.shard_uploads(spec, &plan.body, 0).blobs;
+        let digests = match ReleasedPlan::decode(&plan.body) {
+            Some(plan) => plan.result_blobs_max(),
+            None => self.shard_uploads(spec, &plan.body, 0).blobs,
+        };
         256 + plan.shard_count * (digests * size_of::<Digest>() as u64 + 8 + ENTRY_BYTES as u64)
     }
 
     fn reliance(&self, _spec: &[u8], plan: &[u8]) -> Reliance {
-        if matches!(Stage::decode(plan), Stage::Convert(_)) { Reliance::Decisive } else { Reliance::Read }
+        let is_decisive = match ReleasedPlan::decode(plan) {
+            Some(plan) => matches!(plan, ReleasedPlan::Convert(_)),
+            // The audit relies on the means and the projections, and covers the terms of G.
+            None => !matches!(
+                Stage::decode(plan),
+                Stage::Compute(_, Step::Gram | Step::Multiply(_) | Step::Reconstruct { .. })
+            ),
+        };
+        if is_decisive { Reliance::Decisive } else { Reliance::Read }
     }
 
     fn accumulators_are_small(&self) -> bool {

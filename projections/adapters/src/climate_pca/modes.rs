@@ -7,8 +7,8 @@ use super::spec::Spec;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
-use forge_contract::adapter::{Blobs, Fault};
-use forge_event::{Digest, FailureCode};
+use forge_contract::adapter::Fault;
+use forge_event::FailureCode;
 
 /// A mode gets a warning if its residual exceeds this fraction of its eigenvalue. The fraction bounds the relative
 /// error of the eigenvalue.
@@ -20,9 +20,8 @@ const RESIDUAL_MAX: f64 = 1e-2;
 ///
 /// # Errors
 /// `rank_deficient` if there is no variance, `not_converged`, or any warning if the spec is `strict`.
-pub fn check(spec: &Spec, catalog: &Catalog, solution: Digest, blobs: &dyn Blobs) -> Result<Vec<String>, Fault> {
+pub fn check(spec: &Spec, catalog: &Catalog, solution: &Solution<'_>) -> Result<Vec<String>, Fault> {
     let size = catalog.size;
-    let solution = Solution::open(blobs, solution, catalog.size)?;
     let values_and_residuals =
         (0..solution.modes).map(|mode| solution.eigenvalue(mode)).collect::<Result<Vec<_>, _>>()?;
     let Some((largest, _)) = values_and_residuals.first() else {

@@ -1,4 +1,4 @@
-//! What the conversion needs to know about an input file.
+//! The description of an input file.
 
 use super::annotations::Annotations;
 use super::attributes::Decoding;
@@ -8,6 +8,7 @@ use super::members::FILES_MAX;
 use super::netcdf::{Header, Variable};
 use super::problem::Problem;
 use super::spec::Layout;
+use super::storage::Role;
 use super::time_axis::TimeAxis;
 use alloc::format;
 use alloc::string::String;
@@ -27,7 +28,8 @@ pub const ENSEMBLE_MAX: u64 = FILES_MAX as u64;
 pub const WARNINGS_MAX: usize = 12;
 /// The HDF5 signature. It may follow a user block, whose size is a power of two starting at 512.
 const HDF5_SIGNATURE: [u8; 8] = *b"\x89HDF\r\n\x1a\n";
-const USER_BLOCKS: [u64; 5] = [0, 512, 1024, 2048, 4096];
+const USER_BLOCKS: [usize; 5] = [0, 512, 1024, 2048, 4096];
+const HEAD_BYTES: u64 = (USER_BLOCKS[4] + HDF5_SIGNATURE.len()) as u64;
 /// To detect a grid that moves, a coordinate with a time axis is compared between time steps. It is read in blocks of
 /// about this many values.
 const COMPARED_VALUES_MAX: u64 = 1 << 20;
@@ -47,8 +49,12 @@ pub struct Contents {
     pub has_moving_latitudes: bool,
     /// The vertical level of the data, such as a pressure or depth, if the file has just one.
     pub level: Option<f64>,
-    /// The spacing of the values that the file can represent, or 0. Known after the conversion.
+    /// The spacing of the values that the file can represent, or 0. Known once the values have been read.
+    #[serde(skip)]
     pub resolution: f64,
+    /// The largest magnitude of a value. Known once the values have been read.
+    #[serde(skip)]
+    pub magnitude: f64,
     #[serde(deserialize_with = "at_most::<_, _, WARNINGS_MAX>")]
     pub warnings: Vec<Problem>,
 }
@@ -147,14 +153,8 @@ pub struct Source {
     /// The index of the variable in the header.
     pub variable: usize,
     pub axes: SampleAxes,
-    /// The number of separate contiguous ranges in which the file stores one sample. There is one for each index of the
-    /// spatial axes that come before time.
-    pub runs: u64,
-    /// Whether the first axis of the grid varies fastest.
-    pub is_fortran: bool,
-    /// ERA5 reanalysis files can store a final and a preliminary version of each value. If this file does, the number
-    /// of elements between the two versions.
-    pub version_stride: Option<u64>,
+    /// The role and the length of each of the variable's axes, slowest first.
+    pub roles: Vec<(Role, u64)>,
     /// The index in the header of the coordinate that has the dates.
     pub time_variable: Option<usize>,
     /// The file's metadata that is copied to the NetCDF output. Empty until [`Source::inspect`] fills it in.
@@ -215,39 +215,6 @@ impl Source {
         }
         Ok(false)
     }
-
-    /// Returns the size of one sample as it is stored.
-    pub fn sample_bytes(&self) -> u64 {
-        self.sample_values() * self.decoding.number.bytes()
-    }
-
-    /// Returns the number of stored values of one sample.
-    pub fn sample_values(&self) -> u64 {
-        self.grid.points() * if self.version_stride.is_some() { 2 } else { 1 }
-    }
-
-    /// If the file stores two versions of each value (final and preliminary ERA5 data), reduces a decoded sample to one
-    /// value per grid point, at the start of `sample`. The first version is used unless it is missing.
-    pub fn merge_versions(&self, sample: &mut [f64]) {
-        let Some(stride) = self.version_stride.map(|stride| stride as usize) else { return };
-        for point in 0..sample.len() / 2 {
-            let first = point + point / stride * stride;
-            sample[point] = sample[if sample[first].is_finite() { first } else { first + stride }];
-        }
-    }
-
-    /// Reads the stored values of some samples, in the file's order. Returns fewer samples if the range extends past
-    /// the last time step of an ensemble member.
-    ///
-    /// # Errors
-    /// See [`Dataset::read`].
-    pub fn read(&self, file: &dyn Dataset, samples: Range<u64>) -> Result<Vec<u8>, FileFault> {
-        let field = &file.header().variables[self.variable];
-        let steps = self.contents.steps();
-        let first = samples.start % steps;
-        let end = steps.min(first + (samples.end - samples.start));
-        file.read(field, &self.axes.slab(field, samples.start / steps, first..end))
-    }
 }
 
 /// A file in the NetCDF data model.
@@ -287,11 +254,20 @@ impl Format {
         if layout == Some(Layout::Npy) {
             return Ok(Format::Npy);
         }
-        let mut signature = [0; HDF5_SIGNATURE.len()];
+        let mut head = alloc::vec![0; file_bytes.min(HEAD_BYTES) as usize];
+        blobs.read(blob, 0, &mut head)?;
+        Format::of_head(&head, layout)
+    }
+
+    /// Like [`Format::of`], given the start of the file.
+    ///
+    /// # Errors
+    /// If the file has another format.
+    pub fn of_head(head: &[u8], layout: Option<Layout>) -> Result<Format, FileFault> {
         // HDF5 allows a block of user data before its signature, so several offsets are tried.
-        for offset in USER_BLOCKS.into_iter().take_while(|offset| offset + HDF5_SIGNATURE.len() as u64 <= file_bytes) {
-            blobs.read(blob, offset, &mut signature)?;
-            match (offset, &signature) {
+        for offset in USER_BLOCKS {
+            let Some(signature) = head.get(offset..).and_then(<[u8]>::first_chunk) else { break };
+            match (offset, signature) {
                 (_, &HDF5_SIGNATURE) => return Ok(Format::Hdf5),
                 (0, [b'C', b'D', b'F', ..]) => return Ok(Format::Classic),
                 (0, [b'G', b'R', b'I', b'B', ..]) => return Err(not_netcdf("expected NetCDF, found GRIB")),

@@ -1,20 +1,18 @@
 //! Plans, payloads and results for each stage.
 
 use super::area::AreaFile;
+use super::blocks::{Blocks, Split};
 use super::map::Outline;
 use super::source::Format;
 use super::spec::Selection;
-use crate::npy::Dtype;
+use crate::released;
+use alloc::boxed::Box;
 use alloc::vec;
 use alloc::vec::Vec;
 use core::ops::Range;
 use forge_event::{Digest, ShardIndex};
 use forge_spec::encoding::{decode, encode};
 use serde::{Deserialize, Serialize};
-
-/// Maximum number of rows (and columns) of a Gram matrix. For a larger problem, the solver works on the anomaly matrix
-/// directly.
-pub const ORDER_MAX: u64 = 4096;
 
 /// The dimensions of the problem.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -31,26 +29,9 @@ pub struct Size {
 }
 
 impl Size {
-    /// Returns the number of values that the mean stage fits at each point: the means, then the slopes.
+    /// Returns the number of values that are fitted at each point: the means, then the slopes.
     pub fn coefficients(self) -> u64 {
         self.groups + self.trends
-    }
-
-    /// Whether there are at most as many samples as grid points. If so, the solver uses the samples × samples Gram
-    /// matrix Y Yᵀ of the anomaly matrix Y, and otherwise the points × points matrix Yᵀ Y.
-    pub fn is_dual(self) -> bool {
-        self.samples <= self.points
-    }
-
-    /// Returns the number of rows (and columns) of the eigenproblem, which is the smaller of the numbers of samples and
-    /// of grid points.
-    pub fn order(self) -> u64 {
-        self.samples.min(self.points)
-    }
-
-    /// Returns the length of the dot product that gives one entry of the Gram matrix.
-    pub fn terms(self) -> u64 {
-        self.samples.max(self.points)
     }
 
     /// Returns the number of vectors that the eigensolver multiplies at a time. It exceeds the number of modes, because
@@ -73,21 +54,21 @@ pub struct Input {
     pub format: Format,
 }
 
-/// The files of one conversion stage.
+/// The files that one stage describes. Released plans contain this type too, so its encoding must not change.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Conversion {
+pub struct Files {
     pub selection: Selection,
     /// The manifest of input files. It is read only to name a file in an error.
     pub manifest: Option<Digest>,
-    /// For each shard, the index of its first input file within the job, and the files that it converts.
+    /// For each shard, the index of its first input file within the job, and the files that it describes.
     pub runs: Vec<(usize, Vec<Input>)>,
-    /// The number of conversion stages of the job.
+    /// The number of stages that describe files.
     pub stages: u32,
     pub area: Option<AreaFile>,
 }
 
-impl Conversion {
-    /// Returns the file of the grid cell areas if this shard has to read it. Only the shard that converts the job's
+impl Files {
+    /// Returns the file of the grid cell areas if this shard has to read it. Only the shard that describes the job's
     /// first input file does.
     pub fn area_of(&self, shard: usize) -> Option<&AreaFile> {
         let area = self.area.as_ref()?;
@@ -102,118 +83,174 @@ impl Conversion {
     }
 }
 
-/// A blob of converted input data. It holds consecutive samples as rows of little-endian floats, with NaN for missing
-/// values. The grid points of a row are in canonical order (latitude and longitude last, and every coordinate
-/// ascending).
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Piece {
-    pub blob: Digest,
-    pub samples: u64,
-    pub dtype: Dtype,
-}
-
-/// The blobs that define Y, the samples × points matrix of weighted anomalies.
+/// Y, the samples × points matrix of weighted anomalies, and how it is shared out. It is never stored.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Matrix {
     pub size: Size,
-    pub catalog: Digest,
-    pub pieces: Vec<Piece>,
-    /// The blobs that the shards of the mean stage produced. Each holds the means and trend slopes of `mean_points`
-    /// grid points as doubles, and the last may cover fewer points.
+    pub blocks: Blocks,
+    /// The number of lines in every shard but the last. It is the same in all stages, so that an agent can keep a
+    /// shard's blocks from one stage to the next.
+    pub shard_lines: u64,
+    /// The blob with the [`Design`](super::design::Design).
+    pub design: Digest,
+    pub file_count: u64,
+    /// The size of a value in an agent's memory: 4 if every file's values are exact in single precision, and else 8.
+    pub value_bytes: u64,
+    /// The memory for the design, and for reading any one file.
+    pub reader_bytes: u64,
+    /// The blobs with the [`means`](super::means), once they are known.
     pub means: Vec<Digest>,
     pub mean_points: u64,
-    /// The time, per grid point, that agents spent decompressing the input and were not paid for, because the
-    /// conversion is priced by file size. It is added to the price of the mean stage.
-    pub decompression_ns: u64,
 }
 
 impl Matrix {
-    /// Returns the points that a shard of the mean stage covers.
-    pub fn points_of(&self, shard: u64) -> Range<u64> {
-        shard * self.mean_points..((shard + 1) * self.mean_points).min(self.size.points)
+    /// Returns the number of shards of a stage that reads the blocks.
+    pub fn shards(&self) -> u64 {
+        self.blocks.lines.div_ceil(self.shard_lines)
     }
 
-    /// Returns the rows and columns of each tile of the Gram matrix's lower triangle, in row-major order.
-    pub fn tiles(&self, edge: u64) -> Vec<[Range<u64>; 2]> {
-        let order = self.size.order();
-        let range = |index: u64| index * edge..((index + 1) * edge).min(order);
-        let mut tiles = Vec::new();
-        for row in 0..order.div_ceil(edge) {
-            for column in 0..=row {
-                tiles.push([range(row), range(column)]);
-            }
-        }
-        tiles
+    /// Returns the lines of a shard that reads blocks.
+    pub fn lines_of(&self, shard: u64) -> Range<u64> {
+        shard * self.shard_lines..((shard + 1) * self.shard_lines).min(self.blocks.lines)
+    }
+
+    /// Returns the points that one of the blobs of means covers.
+    pub fn points_of(&self, part: u64) -> Range<u64> {
+        part * self.mean_points..((part + 1) * self.mean_points).min(self.size.points)
+    }
+
+    /// Returns the indices of the blobs that have the means of some points.
+    pub fn means_of(&self, points: &Range<u64>) -> Range<usize> {
+        (points.start / self.mean_points) as usize..points.end.div_ceil(self.mean_points) as usize
+    }
+
+    /// Returns this matrix as a single shard sees it that computes all steps.
+    pub fn unshared(self) -> Matrix {
+        Matrix { shard_lines: self.blocks.lines, mean_points: self.size.points, ..self }
+    }
+
+    /// Returns the position, within each line, of the entry that is returned for the hub's final check.
+    pub fn witness(&self) -> u64 {
+        u64::from_le_bytes(*self.design.0.first_chunk().expect("a digest has 32 bytes")) % self.blocks.order
     }
 }
 
-/// What a stage after the conversion computes.
+/// The state of an eigensolver that iterates on the blocks. The blobs hold vectors as rows of doubles.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Iteration {
+    /// Counts from 0.
+    pub number: u64,
+    /// The vectors to multiply next, and the solver's other data. In the first iteration, the vectors are pseudorandom.
+    pub vectors_and_state: Option<(Digest, Digest)>,
+    /// The basis so far.
+    pub basis: Vec<Digest>,
+}
+
+/// What a stage computes once the files are described. `parts` are the results of the stage before it. The module
+/// [`climate_pca`](super) has an overview.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum Step {
-    /// Computes the means and trends at each grid point, which also shows which points have missing values.
-    Mean,
-    /// The Gram matrix, in tiles of `edge` × `edge` entries.
-    Gram { edge: u64 },
-    /// Computes the modes, in one shard. `gram` has the tile size and the tiles of the Gram matrix. If it is `None`,
-    /// the solver works on the anomaly matrix directly.
-    Solve { gram: Option<(u64, Vec<Digest>)>, outline: Outline },
+    /// Does everything up to [`Step::Finish`] in one shard, and returns the solution and the means.
+    Whole { outline: Outline },
+    /// Reads the blocks for the first time. Returns the means of its points, or the sums of its samples.
+    Survey,
+    /// Computes the means of some points from the sums of all samples.
+    Means { parts: Vec<Digest> },
+    /// Returns the lower triangle of a term of G.
+    Gram,
+    /// Adds up G, and returns its leading eigenvectors.
+    Solve { parts: Vec<Digest> },
+    /// Returns a term of the product of G and the iteration's vectors.
+    Multiply(Iteration),
+    /// Adds up that product. Returns the eigenvectors if they have converged. Otherwise, it returns the next vectors and
+    /// state and, if it has restarted, the new basis.
+    Advance { iteration: Iteration, parts: Vec<Digest> },
+    /// Projects the lines onto the eigenvectors, of which there are `modes`.
+    Project { eigenvectors: Digest, modes: u64 },
+    /// Computes the [`solution`](super::solution) from the projections.
+    Finish { eigenvectors: Digest, modes: u64, parts: Vec<Digest>, outline: Outline },
     /// Reconstructs the data from the modes, with one file per member. `samples` has each member's number of samples.
     Reconstruct { solution: Digest, samples: Vec<u64> },
+}
+
+impl Step {
+    /// Returns whether each shard reads its own blocks of the input files.
+    pub fn reads_blocks(&self) -> bool {
+        matches!(self, Step::Survey | Step::Gram | Step::Multiply(_) | Step::Project { .. })
+    }
 }
 
 /// The body of a plan.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum Stage {
-    Convert(Conversion),
-    Compute(Matrix, Step),
+    Describe(Files),
+    Compute(Box<Matrix>, Step),
 }
 
 impl Stage {
-    /// Decodes a plan.
-    ///
-    /// # Panics
-    /// If the plan is malformed.
-    pub fn decode(bytes: &[u8]) -> Stage {
-        postcard::from_bytes(bytes).expect("a well-formed climate_pca plan")
+    /// Decodes a plan of this version.
+    pub fn decode(plan: &[u8]) -> Stage {
+        released::decode_current(plan)
+    }
+
+    /// Encodes the stage as a plan.
+    pub fn encode(&self) -> Vec<u8> {
+        released::encode_current(self)
     }
 
     /// Returns the stage's name, for display.
     pub fn name(&self) -> &'static str {
-        match self {
-            Stage::Convert(_) => "convert",
-            Stage::Compute(_, Step::Mean) => "mean",
-            Stage::Compute(_, Step::Gram { .. }) => "gram",
-            Stage::Compute(_, Step::Solve { .. }) => "solve",
-            Stage::Compute(_, Step::Reconstruct { .. }) => "reconstruct",
+        let Stage::Compute(_, step) = self else { return "describe" };
+        match step {
+            Step::Survey | Step::Means { .. } => "mean",
+            Step::Gram => "gram",
+            Step::Multiply(_) | Step::Advance { .. } => "iterate",
+            Step::Project { .. } => "project",
+            Step::Whole { .. } | Step::Solve { .. } | Step::Finish { .. } => "solve",
+            Step::Reconstruct { .. } => "reconstruct",
         }
     }
 
     /// Returns the number of shards.
     pub fn shards(&self) -> u64 {
         match self {
-            Stage::Convert(conversion) => conversion.runs.len() as u64,
-            Stage::Compute(matrix, Step::Mean) => matrix.size.points.div_ceil(matrix.mean_points),
-            Stage::Compute(matrix, Step::Gram { edge }) => matrix.tiles(*edge).len() as u64,
-            Stage::Compute(_, Step::Solve { .. }) => 1,
+            Stage::Describe(files) => files.runs.len() as u64,
+            Stage::Compute(matrix, step) if step.reads_blocks() => matrix.shards(),
+            Stage::Compute(matrix, Step::Means { .. }) => matrix.size.points.div_ceil(matrix.mean_points),
             Stage::Compute(_, Step::Reconstruct { samples, .. }) => samples.len() as u64,
+            Stage::Compute(..) => 1,
         }
     }
 
-    /// Returns the blobs that a shard may read, sorted.
+    /// Returns the blobs that a shard may read, sorted. Shards that read blocks may read the input files too.
     pub fn blobs(&self, shard: ShardIndex) -> Vec<Digest> {
         let mut blobs: Vec<Digest> = match self {
-            Stage::Convert(conversion) => {
-                conversion.inputs(shard as usize).map(|input| input.blob).chain(conversion.manifest).collect()
+            Stage::Describe(files) => {
+                files.inputs(shard as usize).map(|input| input.blob).chain(files.manifest).collect()
             }
             Stage::Compute(matrix, step) => {
-                let mut blobs = vec![matrix.catalog];
-                blobs.extend(matrix.pieces.iter().map(|piece| piece.blob).chain(matrix.means.iter().copied()));
+                let means = || match matrix.blocks.split {
+                    Split::Points if step.reads_blocks() => &matrix.means[shard as usize..][..1],
+                    _ => &matrix.means[..],
+                };
+                let with_means =
+                    |blob: Option<&Digest>| [&matrix.design].into_iter().chain(means()).chain(blob).copied().collect();
                 match step {
-                    Step::Solve { gram: Some((_, tiles)), .. } => blobs.extend(tiles),
-                    Step::Reconstruct { solution, .. } => blobs.push(*solution),
-                    _ => {}
+                    Step::Whole { .. } | Step::Survey => vec![matrix.design],
+                    Step::Means { parts } => [&[matrix.design], &parts[..]].concat(),
+                    Step::Gram => with_means(None),
+                    Step::Solve { parts } => parts.clone(),
+                    Step::Multiply(iteration) => {
+                        with_means(iteration.vectors_and_state.as_ref().map(|(vectors, _)| vectors))
+                    }
+                    Step::Advance { iteration: Iteration { vectors_and_state, basis, .. }, parts } => {
+                        let own = vectors_and_state.iter().flat_map(|(vectors, state)| [vectors, state]);
+                        own.chain(basis).chain(parts).copied().collect()
+                    }
+                    Step::Project { eigenvectors, .. } => with_means(Some(eigenvectors)),
+                    Step::Finish { eigenvectors, parts, .. } => [&[*eigenvectors], &parts[..]].concat(),
+                    Step::Reconstruct { solution, .. } => with_means(Some(solution)),
                 }
-                blobs
             }
         };
         blobs.sort_unstable();
@@ -229,8 +266,7 @@ pub struct Payload {
     pub shard: ShardIndex,
 }
 
-/// The blobs that a shard produced. For a conversion, they are a [`Listing`](super::convert::Listing) that describes
-/// the input files, followed by the blobs of converted data. Any other shard has a single blob.
+/// The blobs that a shard produced. There is just one, unless its [`Step`] says otherwise.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ShardResult(pub Vec<Digest>);
 

@@ -206,7 +206,7 @@ mod tests {
     }
 
     fn hints(cpus: u32) -> PlanHints {
-        PlanHints { shard_cells: None, cpus, has_gpus: false }
+        PlanHints { shard_cells: None, cpus, ..PlanHints::default() }
     }
 
     #[test]
@@ -240,7 +240,7 @@ mod tests {
     fn shards_cover_the_samples_once() {
         for (samples, cells) in [(10, 3), (9, 3), (1, 1), (7, 100)] {
             let spec = spec(0.2, json!({"samples": samples}));
-            let plan = plan(&spec, 0, PlanHints { shard_cells: Some(cells), cpus: 1, has_gpus: false });
+            let plan = plan(&spec, 0, PlanHints { shard_cells: Some(cells), cpus: 1, ..PlanHints::default() });
             let layout = ShardLayout::decode(&plan.body).expect("valid plan");
             let mut next = 0;
             for shard in 0..plan.shard_count as u32 {

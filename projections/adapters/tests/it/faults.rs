@@ -75,7 +75,7 @@ fn unusual_inputs_are_accepted() {
         assert_eq!(faults(&cases, case.kind, &case.spec, None), [], "{}", case.what);
         let adapter = Registry.newest(case.kind).expect("built-in kind");
         let spec = adapter.check_spec(&case.spec, None).expect("valid spec").spec;
-        let hints = PlanHints { shard_cells: None, cpus: 1, has_gpus: false };
+        let hints = PlanHints { shard_cells: None, cpus: 1, ..PlanHints::default() };
         let plan = adapter.plan(&JobProgress::new(&spec), hints, &cases.blobs);
         assert!(plan.is_ok_and(|plan| plan.shard_count > 0), "{}", case.what);
     }

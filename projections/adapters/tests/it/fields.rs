@@ -186,7 +186,7 @@ fn sample(value: &Type) -> Value {
         Type::Boolean => json!(false),
         Type::String => json!("x"),
         Type::Enum(words) => json!(words[0]),
-        Type::Blob => json!(format!("blake3:{}", "7".repeat(64))),
+        Type::Blob | Type::File => json!(format!("blake3:{}", "7".repeat(64))),
         Type::List(items, count) => vec![sample(items); (*count.start()).max(1)].into(),
         Type::Object(fields) => {
             let required = fields.iter().filter(|field| matches!(field.presence, Presence::Required));

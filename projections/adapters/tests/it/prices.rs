@@ -30,9 +30,9 @@ proptest! {
             "option": "call", "steps": steps, "averaging": "arithmetic"});
         let spec = json!({"model": "asian", "params": params, "samples": samples, "seed": 1});
         let price = Price(Rate { num, den });
-        let whole = charge("monte_carlo", &spec, PlanHints { shard_cells: Some(samples), cpus, has_gpus: false }, price);
+        let whole = charge("monte_carlo", &spec, PlanHints { shard_cells: Some(samples), cpus, ..PlanHints::default() }, price);
         let cells = cells.map(|cells| cells.max(samples.div_ceil(JOB_SHARDS_MAX)));
-        let cut = charge("monte_carlo", &spec, PlanHints { shard_cells: cells, cpus, has_gpus: false }, price);
+        let cut = charge("monte_carlo", &spec, PlanHints { shard_cells: cells, cpus, ..PlanHints::default() }, price);
         prop_assert_eq!(whole.1, 1);
         prop_assert!(whole.0 <= cut.0 + 1 && cut.0 <= whole.0 + u128::from(cut.1), "{:?} {:?}", whole, cut);
     }

@@ -10,8 +10,8 @@ pub struct Fault {
     /// What went wrong. The log may record this text, so advice on how to fix the problem belongs in
     /// [`super::Adapter::advice`] instead.
     pub detail: String,
-    /// If the job's output failed its final check, the shards of the first stage that may be to blame. At least one of
-    /// them has a wrong result. Empty for any other fault.
+    /// If the job's output failed its final check, the shards that may be to blame, numbered through the stages of its
+    /// [`JobProgress`](super::JobProgress). At least one of them has a wrong result. Empty for any other fault.
     pub suspects: Runs,
 }
 

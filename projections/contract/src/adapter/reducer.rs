@@ -2,6 +2,7 @@
 
 use super::{Adapter, Blobs, Fault, JobProgress, Plan};
 use alloc::boxed::Box;
+use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt::Debug;
 use core::ops::Range;
@@ -19,14 +20,22 @@ pub enum Reliance {
     /// The result determines the size or the price of later stages, or is its stage's only result. It must come from an
     /// anchor (an agent that the operator trusts), or be confirmed by another provider.
     Decisive,
+    /// The result says what an agent has found in files on a volume. It is confirmed like a decisive result. The files
+    /// may have changed between two readings, though, so a different answer is no evidence against any agent.
+    Observed,
 }
 
 impl Reliance {
+    /// Returns whether each result has to come from an anchor, or be confirmed by another provider.
+    pub fn needs_confirmation(self) -> bool {
+        matches!(self, Reliance::Decisive | Reliance::Observed)
+    }
+
     /// Returns how much a job of any kind relies on each result of the stage with this plan.
     pub fn of(adapter: &dyn Adapter, spec: &[u8], plan: &Plan) -> Reliance {
-        match adapter.reducer() {
-            Some(_) if plan.shard_count == 1 => Reliance::Decisive,
-            Some(reducer) => reducer.reliance(spec, &plan.body),
+        match adapter.reducer().map(|reducer| reducer.reliance(spec, &plan.body)) {
+            Some(Reliance::Summed | Reliance::Read) if plan.shard_count == 1 => Reliance::Decisive,
+            Some(reliance) => reliance,
             None => Reliance::Summed,
         }
     }
@@ -72,6 +81,18 @@ pub trait Reducer: Adapter {
     /// Returns how much the job relies on each result of a stage with several shards.
     fn reliance(&self, _spec: &[u8], _plan: &[u8]) -> Reliance {
         Reliance::Summed
+    }
+
+    /// Returns the volumes that hold the job's input files, in ascending order. An agent has to offer them to the
+    /// project, as it does for a command.
+    fn volumes(&self, _spec: &[u8]) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// Returns how many bytes of input a typical shard leaves in its agent's memory, or 0 if none. The shard with the
+    /// same index in a later stage reads the same input, and prefers that agent.
+    fn kept_bytes(&self, _spec: &[u8], _plan: &[u8]) -> u64 {
+        0
     }
 
     /// Returns the expected number of stages, given the plan of the first. It is used only to show progress.

@@ -22,7 +22,7 @@ impl Type {
             Type::String => "\"text\"".into(),
             Type::Formatted(format) => format!("\"{}\"", format.example),
             Type::Enum(values) => format!("\"{}\"", values.first().unwrap_or(&"")),
-            Type::Blob => "\"blake3:…\"".into(),
+            Type::Blob | Type::File => "\"blake3:…\"".into(),
             Type::List(items, count) => {
                 let item = items.example();
                 if *count.start() > 1 { format!("[{item}, …]") } else { format!("[{item}]") }

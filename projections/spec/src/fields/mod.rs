@@ -109,6 +109,9 @@ pub enum Type {
     Enum(&'static [&'static str]),
     /// The digest of an uploaded blob.
     Blob,
+    /// Like [`Type::Blob`], or a file on a volume, written as `volume:NAME/PATH`. The kind's adapter replaces such a
+    /// reference with a digest before it reads the spec.
+    File,
     /// An array, with the allowed range of lengths.
     List(Box<Type>, RangeInclusive<usize>),
     Object(Vec<Field>),

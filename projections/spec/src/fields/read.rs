@@ -126,7 +126,7 @@ impl<'a> Node<'a> {
             Type::String => self.cast("a string", Value::as_str, faults).map(Value::from),
             Type::Formatted(format) => self.formatted(format, faults),
             Type::Enum(values) => self.index_in(values, faults).map(|index| values[index].into()),
-            Type::Blob => self.blob(faults),
+            Type::Blob | Type::File => self.blob(faults),
             Type::List(items, count) => self.list(items, count, faults),
             Type::Object(fields) => self.object(fields, faults),
             Type::Choice(fields) => self.choice(fields, faults),
@@ -145,7 +145,7 @@ impl<'a> Node<'a> {
             Type::List(..) if !self.value.is_array() => Some("an array"),
             Type::Object(_) | Type::Choice(_) | Type::Map(_) if !self.value.is_object() => Some("an object"),
             Type::Formatted(_) if !self.value.is_string() => Some("a string"),
-            Type::Blob if !self.value.is_string() => Some("a blob digest"),
+            Type::Blob | Type::File if !self.value.is_string() => Some("a blob digest"),
             _ => None,
         }
     }
@@ -158,7 +158,7 @@ impl<'a> Node<'a> {
             Type::Formatted(format) if self.value.is_number() && (format.accepts)(&self.value.to_string()) => {
                 format!("\"{}\"", self.value)
             }
-            _ if self.example.is_null() || matches!(expected, Type::Blob) => expected.example(),
+            _ if self.example.is_null() || matches!(expected, Type::Blob | Type::File) => expected.example(),
             _ => self.example.to_string(),
         };
         self.reject_type(shape, &format!("use {shape} such as {example}"), faults)
@@ -480,7 +480,7 @@ impl<'a> Node<'a> {
 /// The value to suggest for a missing field.
 fn placeholder(value: &Type, example: &Value) -> String {
     match value {
-        Type::Blob | Type::Formatted(_) => value.example(),
+        Type::Blob | Type::File | Type::Formatted(_) => value.example(),
         Type::Enum(values) => alternatives(values),
         Type::List(items, _) => format!("[{}]", placeholder(items, &example[0])),
         _ if example.is_null() => value.example(),

@@ -44,6 +44,7 @@ fn schema(value: &Type, variants: &[Variant]) -> Value {
         }
         Type::Enum(values) => json!({"type": "string", "enum": values}),
         Type::Blob => json!({"type": "string", "pattern": "^blake3:[0-9a-f]{64}$"}),
+        Type::File => json!({"type": "string", "pattern": "^(blake3:[0-9a-f]{64}|volume:[A-Za-z0-9_-]{1,64}/.+)$"}),
         Type::List(items, count) => {
             let mut list = json!({"type": "array", "items": schema(items, variants), "minItems": count.start()});
             if *count.end() < usize::MAX {

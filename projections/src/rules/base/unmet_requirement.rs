@@ -58,7 +58,7 @@ impl UnmetRequirement {
             Test::Lacks(_) if let Some(providers) = demand.providers => {
                 not_permitted(world, providers, &closest_agents)
             }
-            Test::Lacks(refusal) => refused(world, *refusal, demand.consent.as_ref()?, &closest_agents),
+            Test::Lacks(refusal) => refused(world, *refusal, demand.permissions()?, &closest_agents),
             // The condition is a requirement, and `part` is a demand that consists of that alone.
             Test::Meets(part) => {
                 let agent_noun =
@@ -269,7 +269,7 @@ fn could_run(world: &World, demand: &Demand) -> bool {
 
 /// Explains why the pools that serve the project cannot meet `demand`, if the project has any.
 fn unmet_by_pools(world: &World, demand: &Demand) -> Option<String> {
-    let project = demand.consent.as_ref()?.project;
+    let project = demand.permissions()?.project;
     let pools = world.agents.pools().iter().filter(|(_, pool)| pool.is_live() && world.is_pool_of(pool, project));
     let clauses = pools.take(POOLS_LISTED_MAX).filter_map(|(_, pool)| {
         let condition = world.pool_excluded_by(pool, demand, DurationMs(0))?;
@@ -284,7 +284,7 @@ fn unmet_by_pools(world: &World, demand: &Demand) -> Option<String> {
 /// the permission of an agent's owner.
 pub fn check_schedulable(world: &World, demand: &Demand, may_wait: bool) -> Admitted {
     let fleet = world.scheduler.fleet();
-    if may_wait || (demand.consent.is_none() && !fleet.any_has_connected()) || could_run(world, demand) {
+    if may_wait || (demand.permissions().is_none() && !fleet.any_has_connected()) || could_run(world, demand) {
         return Ok(());
     }
     // An agent has a class, which describes its capabilities, from its first session on.

@@ -43,6 +43,7 @@ pub mod builds;
 pub mod checkpoints;
 pub mod independence;
 pub mod jobs;
+pub mod observations;
 pub mod open_disputes;
 pub mod pricing;
 pub mod quarantine;

@@ -76,7 +76,8 @@ pub fn quarantine_unjudged(d: &mut Decider<'_>) {
         let world = &*d.world;
         let favoured = prevailing_result(world, &check).or_else(|| only_believed_result(world, &check));
         let is_fleet_large = world.agents.iter().nth(FEW_AGENTS_MAX).is_some();
-        if !world.jobs[check.result.lease.job].is_reproducible() || favoured.is_none() && is_fleet_large {
+        let job = &world.jobs[check.result.lease.job];
+        if !job.is_reproducible() || job.is_observed(check.result.lease.shard) || favoured.is_none() && is_fleet_large {
             continue;
         }
         // A verdict has already dealt with the parties to a dispute that was settled or abandoned.

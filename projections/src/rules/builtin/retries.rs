@@ -36,7 +36,9 @@ pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: 
         return;
     }
     let is_permanent = is_permanent(d.world.jobs[e.job].adapter(d.adapters), reported.as_ref());
-    let failure = FailureKind { is_permanent, depends_on_agent: false };
+    // Each agent has its own view of a volume, so one agent's word about a file there is not enough.
+    let depends_on_agent = reported.as_ref().is_some_and(|reported| reported.code.is_about_a_volume_file());
+    let failure = FailureKind { is_permanent, depends_on_agent };
     let is_exhausted =
         |shard: &ShardIndex| e.attempt >= LAST_ATTEMPT || has_reached_limit(&d.world, &e, *shard, failure);
     let shards = Runs::ascending(e.shards.iter().filter(is_exhausted));

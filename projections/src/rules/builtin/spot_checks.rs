@@ -14,7 +14,7 @@
 
 use super::independence::{is_credible, is_independent_of};
 use super::quarantine::is_distrusted;
-use super::{open_disputes, recall};
+use super::{observations, open_disputes, recall};
 use crate::adapter::Adapters;
 use crate::rules::base::decider::Decider;
 use crate::rules::base::trust::sync_lease_limit;
@@ -137,7 +137,7 @@ pub fn answered(world: &mut World, answer: SignedResult) {
     let opens_dispute = check.is_some_and(|check| !check.is_disputed() && check.result.digest != answer.digest);
     // An answer is ignored if its check has been closed, or has gone on to a later attempt.
     let was_awaited = world.verification.spot_checks_mut().answer(answer, now);
-    if was_awaited && opens_dispute {
+    if was_awaited && opens_dispute && !world.jobs[job].is_observed(shard) {
         // One of the two results must be wrong, although it is not known yet which. Later answers in the same dispute
         // are not counted again.
         world.jobs.count_wrong_results(job, 1);
@@ -203,18 +203,19 @@ fn stage_of(world: &World, result: &SignedResult) -> (JobId, u16) {
     (job, world.jobs[job].stage_number_of(shard))
 }
 
-/// Closes spot checks that were given up without confirming or refuting their results. They count as missed, with two
-/// exceptions: a quarantined agent's result is recalled, and a job that needs every result confirmed starts the check
-/// again.
+/// Closes spot checks that were given up without confirming or refuting their results. They count as missed, with three
+/// exceptions. A quarantined agent's result is recalled, and so is a disputed reading of a volume. A job that needs
+/// every result confirmed starts the check again.
 pub fn abandoned(world: &mut World, e: &SpotCheckAbandoned, adapters: &dyn Adapters) {
     world.verification.trust_mut().note_evidence(world.batch.index);
-    let mut distrusted = Vec::new();
+    let mut recalled = Vec::new();
     for shard in e.shards.iter() {
         let check = world.verification.spot_checks_mut().close(e.job, shard);
         // `origin` is the event that last made the check ready for an agent.
         world.batch.record_cause(check.origin);
-        if is_distrusted(world, check.result.agent) {
-            distrusted.push(check.result.agent);
+        if is_distrusted(world, check.result.agent) || check.is_disputed() && world.jobs[e.job].is_observed(shard) {
+            observations::note_outvoted(world, &check);
+            recalled.push(check.result.agent);
             continue;
         }
         // A critical job needs every result confirmed, even an anchor's. Queue the result for a new spot check instead
@@ -230,7 +231,7 @@ pub fn abandoned(world: &mut World, e: &SpotCheckAbandoned, adapters: &dyn Adapt
             sync_lease_limit(world, check.result.agent);
         }
     }
-    for agent in distrusted {
+    for agent in recalled {
         recall::recall_results(world, agent, e.job, adapters);
     }
     // An abandoned check no longer holds its stage back, and these may have been the last.

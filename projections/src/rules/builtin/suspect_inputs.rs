@@ -38,7 +38,8 @@ fn investigate(d: &mut Decider<'_>, id: JobId, failure: &Failure) -> bool {
     // Only shards before `end` can be to blame and, if the failure names any, only those.
     let (end, named_suspects) = match failure {
         Failure::Effect(_, EffectFailure::WrongOutput(suspects)) => (ShardIndex::MAX, Some(suspects)),
-        // No result is to blame for the state of the blob store.
+        // No result is to blame for the state of a volume or of the blob store.
+        _ if failure.code().is_about_a_volume_file() => return false,
         _ if job.submitted.verify == Some(Verify::None) || failure.code().is_about_a_blob() => return false,
         Failure::Effect(EffectId::Plan { .. } | EffectId::Reduce { .. }, EffectFailure::Reported(_)) => {
             (ShardIndex::MAX, None)

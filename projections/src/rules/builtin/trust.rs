@@ -61,7 +61,8 @@ pub fn count_failure(world: &mut World, ended: &EndedLease) {
     let ShardRequeued { job, shards, reason, .. } = &ended.requeue;
     // Anchors are exempt, because failures lead to quarantine, and a quarantined anchor could not settle disputes.
     let is_exempt = agent.anchor || world.verification.trust()[ended.agent].is_suspect();
-    if is_exempt || reason.ending().blame != Blame::Agent {
+    let is_about_a_file = ended.reported.as_ref().is_some_and(|report| report.diagnostic.code.is_about_a_volume_file());
+    if is_exempt || is_about_a_file || reason.ending().blame != Blame::Agent {
         return;
     }
     // The first of the shards becomes a rerun: at once after an invalid result, and otherwise each time that the agent

@@ -23,6 +23,8 @@
 //! An agent that is proven wrong is removed. One that loses without proof is quarantined, and so is one that loses over
 //! a kind whose results depend on the build of its software. Either way, its results are recalled.
 //!
+//! The exception is a dispute about the contents of a volume, for which [nobody is blamed](super::observations).
+//!
 //! If no further agent can be asked, the check is [abandoned](abandon), and the first row that applies decides:
 //!
 //! | The results | Outcome |
@@ -43,7 +45,7 @@
 
 use super::independence::{is_credible, is_independent_of, provider_of};
 use super::verifiers::Eligibility;
-use super::{quarantine, trust};
+use super::{observations, quarantine, trust};
 use crate::rules::base::decider::Decider;
 use crate::rules::base::jobs::fail;
 use crate::verification::{SignedResult, SpotCheck};
@@ -205,8 +207,12 @@ fn confirm(d: &mut Decider<'_>, mut checks: Vec<Arc<SpotCheck>>) {
 /// another result are removed or quarantined.
 fn settle(d: &mut Decider<'_>, check: &Arc<SpotCheck>, correct: Digest, evidence: Evidence) {
     let LeaseId { job, shard, .. } = check.result.lease;
-    demote_losers(d, check, correct, evidence);
-    clear_winners(d, check, correct);
+    if !d.world.jobs[job].is_observed(shard) {
+        demote_losers(d, check, correct, evidence);
+        clear_winners(d, check, correct);
+    } else if check.result.digest != correct {
+        return observations::discard(d, check);
+    }
     // The check is closed last, because that may finish the stage, which has to wait for the rechecks caused above. If
     // the checked result has just been recalled, its check is closed already.
     if d.world.verification.spot_checks().get(job, shard).is_none() {
@@ -310,6 +316,9 @@ pub(super) fn abandon(d: &mut Decider<'_>, check: &Arc<SpotCheck>, reason: Aband
     let by_record = || only_believed_result(world, check).filter(|_| !world.jobs[job].is_critical());
     if is_disputed && let Some(correct) = prevailing_result(world, check).or_else(by_record) {
         return settle(d, check, correct, Evidence::Suspicion);
+    }
+    if is_disputed && world.jobs[job].is_observed(shard) {
+        return observations::discard(d, check);
     }
     // Unanswered checks suggest that the shard cannot be recomputed only if an anchor or several providers were asked.
     // Otherwise a single provider could fail a job just by staying silent.

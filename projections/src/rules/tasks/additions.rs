@@ -170,6 +170,7 @@ fn build_stage(
         planned: world.batch.index,
         demand,
         needs: adapter.needs(&e.plan_body).into(),
+        kept_bytes: 0,
         added: Some(AddedStage { spec: spec.into(), unfinished_count: e.count.into() }),
         submitter: by.key,
         ..job.stages[0].clone()

@@ -26,6 +26,8 @@ pub static SERIAL: Fake = Fake { version: 3 };
 pub static LISTING: Fake = Fake { version: 4 };
 /// A version whose shards are tasks. Its spec may have the numbers in [`TASK_OPTIONS`].
 pub static TASKS: Fake = Fake { version: 5 };
+/// A version that reads the volume `data`. Its first stage hashes the files, and agents keep what later ones read.
+pub static ON_VOLUME: Fake = Fake { version: 6 };
 
 /// The options of a job with tasks, in canonical order. `limit` is in seconds, 60 by default, and the last three are 0
 /// or 1.
@@ -99,7 +101,7 @@ impl Adapters for Fake {
     }
 
     fn adapter(&self, kind: &str, version: u16) -> Option<&dyn Adapter> {
-        [&ADAPTERS, &VIDEOS, &SERIAL, &LISTING, &TASKS]
+        [&ADAPTERS, &VIDEOS, &SERIAL, &LISTING, &TASKS, &ON_VOLUME]
             .into_iter()
             .find(|adapter| adapter.version == version)?
             .newest(kind)
@@ -205,7 +207,10 @@ impl Adapter for Fake {
         }
         // As with real adapters, the plan depends on the previous stage's results.
         let seen = past.stages.last().map_or(7, |stage| Digest::of(&stage.accumulator.encode()).0[0]);
-        let body = if spec["mixed"] == 1 { MIXED_PLAN.to_vec() } else { vec![seen] };
+        let mut body = if spec["mixed"] == 1 { MIXED_PLAN.to_vec() } else { vec![seen] };
+        if self.version == ON_VOLUME.version && past.stages.is_empty() {
+            body.clear();
+        }
         Ok(Plan { shard_count: shards.max(1), body, last })
     }
 
@@ -226,7 +231,7 @@ impl Adapter for Fake {
     }
 
     fn is_permanent(&self, code: FailureCode) -> bool {
-        code == FailureCode::BadInput
+        code == FailureCode::BadInput || code.is_about_a_volume_file()
     }
 
     fn payload(&self, _: &[u8], _: &[u8], _: ShardIndex) -> Vec<u8> {
@@ -303,7 +308,18 @@ impl TaskAdapter for Fake {
 }
 
 impl Reducer for Fake {
-    fn reliance(&self, spec: &[u8], _: &[u8]) -> Reliance {
+    fn volumes(&self, _: &[u8]) -> Vec<String> {
+        if self.version == ON_VOLUME.version { vec!["data".into()] } else { Vec::new() }
+    }
+
+    fn kept_bytes(&self, _: &[u8], plan: &[u8]) -> u64 {
+        if self.version == ON_VOLUME.version && !plan.is_empty() { 1 << 30 } else { 0 }
+    }
+
+    fn reliance(&self, spec: &[u8], plan: &[u8]) -> Reliance {
+        if self.version == ON_VOLUME.version && plan.is_empty() {
+            return Reliance::Observed;
+        }
         let spec: serde_json::Value = serde_json::from_slice(spec).unwrap();
         if spec["stages"].is_null() { Reliance::Summed } else { Reliance::Read }
     }

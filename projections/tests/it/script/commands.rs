@@ -378,6 +378,7 @@ impl Runner {
                     .list("shares_with")
                     .into_iter()
                     .map(|project| (id_or_name(project), "/users".into()))
+                    .chain(command.list("volume_for").into_iter().map(|project| (id_or_name(project), "data".into())))
                     .collect(),
                 secrets: command
                     .list("secret_for")
@@ -444,6 +445,9 @@ impl Runner {
         job.after = command.list("after").iter().map(dependency).collect();
         if command.has("video") {
             job.adapter_version = fake::VIDEOS.version;
+        }
+        if command.has("on_volume") {
+            job.adapter_version = fake::ON_VOLUME.version;
         }
         if command.has("serial") {
             job.adapter_version = fake::SERIAL.version;

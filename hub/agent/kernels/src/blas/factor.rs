@@ -3,66 +3,88 @@
 //! The tile is held transposed, so that its columns are contiguous and every update is a matrix multiplication. Adding
 //! a product with one negated factor is bit-identical to subtracting it.
 
-use super::simd::SimdGemm;
+use super::simd::{Gemm, Region};
 use crate::host::{Host, Stop};
 use alloc::format;
 use alloc::vec::Vec;
 use core::ops::Range;
-use forge_adapters::blas::gemm::{Gemm, transposed};
-use forge_adapters::blas::payload::FactorTile;
+use forge_adapters::blas::gemm::{Operand, transposed};
+use forge_adapters::blas::payload::{FactorTile, TileResult};
 use forge_adapters::blas::spec::dtype_name;
 use forge_adapters::blas::view::MatrixView;
-use forge_event::FailureCode;
+use forge_event::{Digest, FailureCode};
 
-/// Computes and encodes a tile.
+/// Computes and stores a tile, and then the next diagonal tile if that needs no other.
 ///
 /// # Errors
 /// If a pivot is not positive or out of range, or any [`Stop`] from the host.
-pub fn run(work: &FactorTile, host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
+pub fn run(work: &FactorTile, host: &mut dyn Host) -> Result<TileResult, Stop> {
+    let mut gemm = Gemm::default();
+    let columns = compute(work, None, &mut gemm, host)?;
+    let blob = store(work, &columns, host)?;
+    let mut next_diagonal = None;
+    if let Some(next) = work.next_diagonal(blob) {
+        let tile = Operand::of_rows(&columns, next.shape()[1] as usize).transpose();
+        next_diagonal = Some(store(&next, &compute(&next, Some(tile), &mut gemm, host)?, host)?);
+    }
+    Ok(TileResult { index: work.index, blob, next_diagonal })
+}
+
+/// Stores a tile, given its columns.
+fn store(work: &FactorTile, columns: &[f64], host: &dyn Host) -> Result<Digest, Stop> {
+    let mut bytes = Vec::new();
+    work.dtype.encode(&transposed(columns, work.shape()[1] as usize), &mut bytes);
+    host.store(bytes)
+}
+
+/// Returns the columns of a tile. `neighbour` is the tile to its left, if this shard has just computed that one.
+fn compute(
+    work: &FactorTile,
+    neighbour: Option<Operand<'_>>,
+    gemm: &mut Gemm,
+    host: &mut dyn Host,
+) -> Result<Vec<f64>, Stop> {
     let [_, height, width] = work.shape().map(|side| side as usize);
+    let mut columns = work.a.transpose().reader().block(0, [&work.cols, &work.rows], host.blobs())?;
 
-    // The tile is held transposed, so that each of its columns is contiguous.
-    let mut columns = transposed(&work.a.reader().block(0, [&work.rows, &work.cols], host.blobs())?, width);
-
-    // Subtract the contribution of the finished tiles, by adding their negated products.
-    let mut done = 0;
-    for [left, above] in work.finished() {
-        let left = whole(left.transpose(), host)?;
-        let mut above = whole(above, host)?;
-        above.iter_mut().for_each(|entry| *entry = -*entry);
-        let inner = above.len() / width;
-        SimdGemm::default().f64([width, inner, height], &above, &left, &mut columns);
-        done += inner as u64;
-        host.progress(done, work.cols.end)?;
+    // Subtract the contribution of the finished tiles. On the diagonal, both factors are the same tile, and the lower
+    // triangle of the result is the upper one of `columns`.
+    let [mut left_buffer, mut above_buffer] = [Vec::new(), Vec::new()];
+    let stored_count = work.left.len() - usize::from(neighbour.is_some());
+    for (done, [left, above]) in (1..).zip(work.finished().take(stored_count)) {
+        let left = whole(left, host, &mut left_buffer)?;
+        if work.diagonal.is_some() {
+            gemm.subtract_from(Region::All, whole(above, host, &mut above_buffer)?, left.transpose(), &mut columns);
+        } else {
+            gemm.subtract_from(Region::Upper, left, left.transpose(), &mut columns);
+        }
+        host.progress(done * work.side, work.cols.end)?;
+    }
+    if let Some(left) = neighbour {
+        gemm.subtract_from(Region::Upper, left, left.transpose(), &mut columns);
     }
 
-    let diagonal = match work.diagonal() {
-        Some(view) => Some(whole(view.transpose(), host)?),
-        None => None,
-    };
-    let mut solver = Solver { work, height, width, columns, diagonal };
+    let diagonal = work.diagonal().map(|view| whole(view, host, &mut above_buffer)).transpose()?;
+    let mut solver = Solver { work, height, columns, diagonal, gemm };
     solver.solve(0..width, host)?;
-    let mut out = Vec::with_capacity(height * width * work.dtype.bytes() as usize);
-    work.dtype.encode(&transposed(&solver.columns, height), &mut out);
-    Ok(out)
+    Ok(solver.columns)
 }
 
 /// Reads all entries of a view that consists of one matrix.
-fn whole(view: MatrixView, host: &dyn Host) -> Result<Vec<f64>, Stop> {
+fn whole<'b>(view: MatrixView, host: &dyn Host, buffer: &'b mut Vec<f64>) -> Result<Operand<'b>, Stop> {
     let [_, rows, cols] = view.shape();
-    Ok(view.reader().block(0, [&(0..rows), &(0..cols)], host.blobs())?)
+    Ok(view.reader().operand(0, [&(0..rows), &(0..cols)], host.blobs(), buffer)?)
 }
 
 /// Finishes a tile of a Cholesky factor, after the products of all tiles to its left have been subtracted from it.
 struct Solver<'a> {
     work: &'a FactorTile,
     height: usize,
-    width: usize,
     /// The tile in column-major order.
     columns: Vec<f64>,
-    /// The finished tile on the matrix's diagonal above this tile, in column-major order. `None` if this tile is itself
-    /// on the diagonal.
-    diagonal: Option<Vec<f64>>,
+    /// The finished tile on the matrix's diagonal above this tile. `None` if this tile is itself on the diagonal.
+    diagonal: Option<Operand<'a>>,
+    gemm: &'a mut Gemm,
 }
 
 impl Solver<'_> {
@@ -78,16 +100,15 @@ impl Solver<'_> {
         let second = middle..cols.end;
         self.solve(first.clone(), host)?;
 
-        // A tile on the diagonal has no separate diagonal tile, and takes the factors from its own columns.
-        let diagonal = self.diagonal.as_ref().unwrap_or(&self.columns);
-        let mut negated_factors = Vec::with_capacity(second.len() * first.len());
-        for row in second.clone() {
-            negated_factors.extend(first.clone().map(|col| -diagonal[col * self.width + row]));
-        }
         let both_halves = &mut self.columns[cols.start * self.height..cols.end * self.height];
         let (finished, unfinished) = both_halves.split_at_mut(first.len() * self.height);
-        SimdGemm::default().f64([second.len(), first.len(), self.height], &negated_factors, finished, unfinished);
-        drop(negated_factors);
+        let finished = Operand::of_rows(finished, self.height);
+        // A tile on the diagonal has no separate diagonal tile, and takes the factors from its own columns.
+        let factors = match self.diagonal {
+            Some(diagonal) => diagonal.block(second.clone(), first),
+            None => finished.transpose().block(second.clone(), 0..first.len()),
+        };
+        self.gemm.subtract_from(Region::All, factors, finished, unfinished);
         self.solve(second, host)
     }
 
@@ -97,7 +118,7 @@ impl Solver<'_> {
         let column = &mut self.columns[col * self.height..][..self.height];
         let (divisor, below) = match &self.diagonal {
             // Below the diagonal, the finished diagonal tile already holds the root.
-            Some(diagonal) => (diagonal[col * self.width + col], column),
+            Some(diagonal) => (diagonal.at(col, col), column),
             // On the diagonal, the pivot is in this column, and is replaced by its root.
             None => {
                 let pivot = column[col];

@@ -13,12 +13,13 @@ mod years;
 use crate::host::{Host, Stop};
 use crate::math::Simd;
 use crate::random::Generator;
+use alloc::sync::Arc;
 use alloc::vec::Vec;
 use alloc::{format, vec};
 use core::cell::{Cell, RefCell};
 use footprint::Footprint;
 use forge_adapters::cat_model::elt::{ROW_BYTES, Row};
-use forge_adapters::cat_model::exposure::POINTS_MAX;
+use forge_adapters::cat_model::exposure::{Exposure, POINTS_MAX};
 use forge_adapters::cat_model::formats::{
     Files, Grid, Hazard, Payload, SHARD_CELLS_MAX, ShardResult, TrackBlob, decode, encode,
 };
@@ -85,7 +86,18 @@ pub fn unreadable(what: &str) -> Stop {
 fn parse(files: &Files, host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     let total = host.blobs().bytes(&files.tracks)?.saturating_add(host.blobs().bytes(&files.exposure)?);
     let blobs = Reporting { host: RefCell::new(host), done: Cell::new(0), total };
-    Ok(encode(&inputs::parse(files, &blobs)?))
+    // The key has every field that the parsing of the exposure depends on.
+    let Files { exposure, vulnerability_by, curve_names, group_by, .. } = files;
+    let key = Digest::of(&encode(&("cat_model exposure", exposure, vulnerability_by, curve_names, group_by)));
+    let cache = |parse: &dyn Fn() -> Result<Exposure, Fault>| {
+        if let Some(exposure) = blobs.host.borrow().kept(&key).and_then(|kept| kept.downcast::<Exposure>().ok()) {
+            return Ok(exposure);
+        }
+        let exposure = Arc::new(parse()?);
+        blobs.host.borrow().keep(key, files.exposure, exposure.clone(), exposure.memory_bytes());
+        Ok(exposure)
+    };
+    Ok(encode(&inputs::parse(files, &blobs, &cache)?))
 }
 
 /// Wraps a host's blobs, and reports the bytes read from them as the shard's progress.

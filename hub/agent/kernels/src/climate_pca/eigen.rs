@@ -5,33 +5,28 @@
 //!
 //! Source: Wilkinson & Reinsch, "Handbook for Automatic Computation", II/1 and II/4.
 
-use super::dense::add_scaled;
+use super::dense::{add_scaled, dot};
 use crate::host::{Host, Stop};
+use crate::math::{Simd, vectorized};
 use alloc::vec;
 use alloc::vec::Vec;
-use forge_adapters::climate_pca::anomalies::dot;
 
 /// Maximum number of QL sweeps per eigenvalue. Two is typical, and a failure would show in the residuals of the modes.
 const SWEEPS_MAX: u32 = 60;
 
 /// Returns the `count` largest eigenvalues in descending order, and their unit eigenvectors as rows.
 ///
-/// Only the lower triangle of the `order` × `order` matrix is read.
-///
 /// # Errors
 /// If the host cancels the shard.
 pub fn leading(
-    mut matrix: Vec<f64>,
+    matrix: Vec<f64>,
     order: usize,
     count: usize,
     host: &mut dyn Host,
 ) -> Result<(Vec<f64>, Vec<f64>), Stop> {
-    // Mirror the lower triangle into the upper one.
-    for row in 0..order {
-        (0..row).for_each(|column| matrix[column * order + row] = matrix[row * order + column]);
-    }
-    let mut reduced = Tridiagonal::of(matrix, order, host)?;
-    let reduced_eigenvectors = reduced.diagonalize(host)?;
+    let simd = Simd::detect();
+    let mut reduced = vectorized!(simd, Tridiagonal::of(matrix, order, host))?;
+    let reduced_eigenvectors = vectorized!(simd, reduced.diagonalize(host))?;
     let mut largest_first: Vec<usize> = (0..order).collect();
     largest_first.sort_by(|a, b| reduced.diagonal[*b].total_cmp(&reduced.diagonal[*a]));
     largest_first.truncate(count);
@@ -53,6 +48,7 @@ struct Tridiagonal {
 
 impl Tridiagonal {
     /// Reduces the symmetric `n` × `n` matrix `full` to tridiagonal form.
+    #[inline(always)]
     fn of(mut full: Vec<f64>, n: usize, host: &mut dyn Host) -> Result<Tridiagonal, Stop> {
         let mut diagonal = vec![0.0; n];
         let mut subdiagonal = vec![0.0; n];
@@ -102,6 +98,7 @@ impl Tridiagonal {
     }
 
     /// Diagonalizes T in place. Returns its eigenvectors as rows.
+    #[inline(always)]
     fn diagonalize(&mut self, host: &mut dyn Host) -> Result<Vec<f64>, Stop> {
         let n = self.diagonal.len();
         let d = &mut self.diagonal;

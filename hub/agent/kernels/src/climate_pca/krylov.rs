@@ -1,124 +1,166 @@
-//! The leading eigenvectors of a positive semidefinite matrix that is only known by its products with vectors.
+//! The leading eigenvectors of a positive semidefinite matrix G that is only known by its products with vectors.
 //!
-//! This is block Lanczos with full reorthogonalization and thick restarts. Each iteration extends the basis by the
-//! residuals of the leading Ritz vectors, which span the next block of the Krylov space. The start is pseudorandom but
-//! fixed, so the result is reproducible.
+//! This is block Lanczos with full reorthogonalization and thick restarts. Each iteration adds a block of vectors to the
+//! basis. The parts of their products that lie outside the basis give the residuals of the Ritz vectors, and the next
+//! block. Earlier products are not needed again, so little has to pass from one iteration to the next.
 //!
-//! Source: Y. Saad, "Numerical Methods for Large Eigenvalue Problems", 2nd edition, chapters 6 and 8.
+//! Source: Y. Saad, "Numerical Methods for Large Eigenvalue Problems", 2nd edition, chapters 6 and 8; K. Wu and H. Simon,
+//! "Thick-restart Lanczos method for large symmetric eigenvalue problems", 2000.
 
-use super::dense::{add_scaled, norm, orthonormalize, product, transposed};
+use super::dense::{norm, orthonormalize, product, remove_components};
 use super::eigen;
+use crate::blas::Gemm;
 use crate::host::{Host, Stop};
 use alloc::vec::Vec;
-use forge_adapters::blas::gemm::Gemm;
+use forge_adapters::blas::gemm::{Operand, symmetric};
 use forge_adapters::climate_pca::solution::NEGLIGIBLE;
 use forge_adapters::climate_pca::stage::Size;
 
-/// A function that multiplies the matrix by each vector in a set.
-pub type Multiply<'a> = &'a dyn Fn(&[f64], &mut dyn Host) -> Result<Vec<f64>, Stop>;
-
-/// When to stop iterating.
-#[derive(Clone, Copy, Debug)]
-pub struct Stopping {
+/// The state of the method between two iterations. Vectors are rows of length `order`.
+#[derive(Debug)]
+pub struct Lanczos {
+    pub size: Size,
+    pub order: usize,
     /// The residual at which an eigenpair has converged, as a fraction of its eigenvalue.
     pub tolerance: f64,
-    pub iterations_max: u64,
+    /// What all products are divided by, so that their squares neither overflow nor underflow. It is 0 at first.
+    pub scale: f64,
+    pub basis: Vec<f64>,
+    /// The lower triangle of G within the basis.
+    pub projected: Vec<f64>,
+    pub gemm: Gemm,
 }
 
-/// Returns up to `size.modes` eigenvectors of length `size.order()`, without those whose eigenvalue is negligible.
-///
-/// The vectors may not have converged, so the caller must check their residuals.
-///
-/// # Errors
-/// If the host cancels the shard, or a multiplication fails.
-pub fn leading(
-    size: Size,
-    multiply: Multiply<'_>,
-    stopping: Stopping,
-    host: &mut dyn Host,
-    gemm: &dyn Gemm,
-) -> Result<Vec<f64>, Stop> {
-    let [order, modes, block, basis_max] =
-        [size.order(), size.modes, size.block(), size.basis_max()].map(|n| n as usize);
-    // A small matrix is solved in one iteration, with the identity matrix as a basis of the whole space.
-    let mut next_block: Vec<f64> = if order <= basis_max {
-        (0..order * order).map(|index| if index % (order + 1) == 0 { 1.0 } else { 0.0 }).collect()
-    } else {
-        (0..(block * order) as u64).map(noise).collect()
-    };
-    let capacity = basis_max.min(order) * order;
-    let mut basis: Vec<f64> = Vec::with_capacity(capacity);
+/// The outcome of an iteration.
+#[derive(Debug)]
+pub enum Progress {
+    /// Up to `size.modes` eigenvectors, without those whose eigenvalue is negligible.
+    Done(Vec<f64>),
+    /// The vectors to multiply next, and whether the basis has been replaced with a smaller one.
+    Next { vectors: Vec<f64>, has_restarted: bool },
+}
 
-    // `image` holds the product of the matrix with each vector of `basis`.
-    let mut image: Vec<f64> = Vec::with_capacity(capacity);
-    let mut scale = None;
-    let mut leading = Vec::new();
-    for iteration in 0..stopping.iterations_max {
-        // The number of iterations is not known in advance, so progress is reported as if six more were always left.
-        host.progress(iteration, iteration + 6)?;
-        orthonormalize(gemm, &mut next_block, order, &basis);
-        if next_block.is_empty() {
-            break;
+impl Lanczos {
+    pub fn new(size: Size, order: usize, tolerance: f64) -> Lanczos {
+        Lanczos { size, order, tolerance, scale: 0.0, basis: Vec::new(), projected: Vec::new(), gemm: Gemm::default() }
+    }
+
+    /// Returns an orthonormal basis of the span of some products.
+    pub fn span_of(&mut self, mut products: Vec<f64>) -> Vec<f64> {
+        self.rescale(&mut products);
+        orthonormalize(&mut self.gemm, &mut products, self.order, &[]);
+        products
+    }
+
+    fn rescale(&mut self, products: &mut [f64]) {
+        if self.scale == 0.0 {
+            self.scale = products.iter().fold(f64::MIN_POSITIVE, |largest, entry| entry.abs().max(largest));
         }
-        let products = multiply(&next_block, host)?;
-        // Scale the products to about 1, so that their squares neither overflow nor underflow.
-        let scale =
-            *scale.get_or_insert_with(|| products.iter().fold(f64::MIN_POSITIVE, |largest, x| x.abs().max(largest)));
-        image.extend(products.into_iter().map(|entry| entry / scale));
-        basis.append(&mut next_block);
+        products.iter_mut().for_each(|entry| *entry /= self.scale);
+    }
 
-        // Rayleigh-Ritz: solve the problem within the basis. The residuals are the next block.
-        let basis_size = basis.len() / order;
+    /// Adds `vectors` to the basis, given their `products` with G. They must be orthonormal, and orthogonal to the basis.
+    /// If this `is_last`, the eigenvectors are returned even if they have not converged.
+    ///
+    /// # Errors
+    /// If the host cancels the shard.
+    pub fn advance(
+        &mut self,
+        vectors: &[f64],
+        mut products: Vec<f64>,
+        is_last: bool,
+        host: &mut dyn Host,
+    ) -> Result<Progress, Stop> {
+        let order = self.order;
+        let [modes, block, basis_max] = [self.size.modes, self.size.block(), self.size.basis_max()].map(|n| n as usize);
+        self.rescale(&mut products);
+        let first_new = self.basis.len() / order;
+        self.basis.extend_from_slice(vectors);
+        let basis_size = self.basis.len() / order;
+        let new_count = basis_size - first_new;
+        let along = remove_components(&mut self.gemm, &mut products, order, &self.basis);
+        for new in 0..new_count {
+            self.projected.extend((0..=first_new + new).map(|index| along[index * new_count + new]));
+        }
+
+        // Rayleigh-Ritz: solve the problem within the basis.
         let is_full = basis_size + block > basis_max;
-        let projected = product(gemm, &basis, order, &transposed(&image, order));
-        let kept = if is_full { (2 * block).max(basis_max / 2) } else { block };
-        let (values, rotation) = eigen::leading(projected, basis_size, kept.min(basis_size), host)?;
-        let ritz = product(gemm, &rotation, basis_size, &basis);
-        let ritz_image = product(gemm, &rotation, basis_size, &image);
-        next_block = ritz_image[..block.min(basis_size) * order].to_vec();
-        for ((residual, vector), value) in next_block.chunks_exact_mut(order).zip(ritz.chunks_exact(order)).zip(&values)
-        {
-            add_scaled(residual, -value, vector);
-        }
-
-        // Stop once the residuals of all wanted modes are small. A full basis restarts from the Ritz vectors.
+        let kept = basis_size.min(if is_full { (2 * block).max(basis_max / 2) } else { modes });
+        let (values, rotation) = eigen::leading(symmetric(&self.projected, basis_size), basis_size, kept, host)?;
+        let rotation = Operand::of_rows(&rotation, basis_size);
+        let of_new = rotation.block(0..modes.min(kept), first_new..basis_size);
+        let residuals = product(&mut self.gemm, of_new, Operand::of_rows(&products, order));
         let floor = NEGLIGIBLE * values[0].abs();
-        let rank = values.iter().take(modes).take_while(|value| **value > floor).count();
-        leading = ritz[..rank * order].to_vec();
-        let mut wanted = next_block.chunks_exact(order).zip(&values).take(modes);
-        if basis_size == order
-            || wanted.all(|(residual, value)| norm(residual) <= stopping.tolerance * value + floor / 16.0)
-        {
-            break;
+        let is_small = |(residual, value): (&[f64], &f64)| norm(residual) <= self.tolerance * value + floor / 16.0;
+        if is_last || basis_size == order || residuals.chunks_exact(order).zip(&values).all(is_small) {
+            products.clear();
+        }
+        orthonormalize(&mut self.gemm, &mut products, order, &self.basis);
+        let basis = Operand::of_rows(&self.basis, order);
+        if products.is_empty() {
+            let rank = values.iter().take(modes).take_while(|value| **value > floor).count();
+            return Ok(Progress::Done(product(&mut self.gemm, Operand { rows: rank, ..rotation }, basis)));
         }
         if is_full {
-            basis.clone_from(&ritz);
-            image.clone_from(&ritz_image);
+            self.basis = product(&mut self.gemm, rotation, basis);
+            let row = |(index, value): (usize, &f64)| core::iter::repeat_n(0.0, index).chain([*value]);
+            self.projected = values.iter().enumerate().flat_map(row).collect();
         }
+        Ok(Progress::Next { vectors: products, has_restarted: is_full })
     }
-    Ok(leading)
+
+    /// Returns the eigenvectors of a matrix that is in memory. They may not have converged.
+    ///
+    /// # Errors
+    /// If the host cancels the shard.
+    pub fn solve(&mut self, matrix: &[f64], iterations_max: u64, host: &mut dyn Host) -> Result<Vec<f64>, Stop> {
+        let order = self.order;
+        // A small matrix is solved in one iteration, with the identity matrix as a basis of the whole space.
+        let mut vectors = if order as u64 <= self.size.basis_max() {
+            (0..order * order).map(|index| if index % (order + 1) == 0 { 1.0 } else { 0.0 }).collect()
+        } else {
+            let mut vectors = noise(0, self.size.block() * order as u64);
+            orthonormalize(&mut self.gemm, &mut vectors, order, &[]);
+            vectors
+        };
+        for iteration in 1.. {
+            // The number of iterations is not known in advance, so progress is reported as if six more were always left.
+            host.progress(iteration, iteration + 6)?;
+            let products = self.multiply(matrix, &vectors);
+            match self.advance(&vectors, products, iteration == iterations_max, host)? {
+                Progress::Done(eigenvectors) => return Ok(eigenvectors),
+                Progress::Next { vectors: next, .. } => vectors = next,
+            }
+        }
+        unreachable!("the last iteration returns the eigenvectors")
+    }
+
+    /// Multiplies each of some vectors by a symmetric matrix.
+    pub fn multiply(&mut self, matrix: &[f64], vectors: &[f64]) -> Vec<f64> {
+        let vectors = Operand::of_rows(vectors, self.order);
+        let columns = product(&mut self.gemm, Operand::of_rows(matrix, self.order), vectors.transpose());
+        forge_adapters::blas::gemm::transposed(&columns, vectors.rows)
+    }
 }
 
-/// Returns a pseudorandom number between −1 and 1 that depends only on `index`. It uses SplitMix64.
-fn noise(index: u64) -> f64 {
-    forge_contract::random::split_mix(0, index) as i64 as f64 / i64::MAX as f64
+/// Returns pseudorandom numbers between −1 and 1, from SplitMix64.
+pub fn noise(seed: u64, count: u64) -> Vec<f64> {
+    (0..count).map(|index| forge_contract::random::split_mix(seed, index) as i64 as f64 / i64::MAX as f64).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::host::Bare;
-    use forge_adapters::blas::gemm::ReferenceGemm;
 
     /// Returns the Rayleigh quotients of the vectors found for a diagonal matrix.
     fn eigenvalues(diagonal: &[f64], modes: u64, iterations_max: u64) -> Vec<f64> {
         let order = diagonal.len();
         let size = Size { trends: 0, samples: order as u64, points: order as u64, groups: 1, modes };
-        let multiply = |vectors: &[f64], _: &mut dyn Host| -> Result<Vec<f64>, Stop> {
-            Ok(vectors.iter().zip(diagonal.iter().cycle()).map(|(x, entry)| x * entry).collect())
-        };
-        let stopping = Stopping { tolerance: 1e-10, iterations_max };
-        let vectors = leading(size, &multiply, stopping, &mut Bare, &ReferenceGemm).expect("not cancelled");
+        let entry = |index: usize| if index.is_multiple_of(order + 1) { diagonal[index / order] } else { 0.0 };
+        let matrix = Vec::from_iter((0..order * order).map(entry));
+        let vectors =
+            Lanczos::new(size, order, 1e-10).solve(&matrix, iterations_max, &mut Bare).expect("not cancelled");
         vectors.chunks_exact(order).map(|v| v.iter().zip(diagonal).map(|(x, entry)| x * x * entry).sum()).collect()
     }
 

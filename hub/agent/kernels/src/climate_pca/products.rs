@@ -1,135 +1,160 @@
-//! Products with Y, the samples × points matrix of weighted anomalies, which is read block by block.
+//! A shard's terms of G = AᵀA and of products with G. A is the matrix that has a row for each line of Y.
 //!
-//! Each entry of a product is a single sum in ascending order, so the bits do not depend on the blocks or the tiles.
+//! Within a block, each entry of a product is a single sum in ascending order, so the tiles do not affect its bits.
+//! Vectors are passed as the columns of a row-major matrix.
 
-use super::dense::{transpose, transposed};
+use super::anomalies::Anomalies;
+use super::block::BlockReader;
+use super::dense::{add, dot};
+use crate::blas::{Gemm, Region};
 use crate::host::{Host, Stop};
 use alloc::vec;
 use alloc::vec::Vec;
 use core::ops::Range;
-use forge_adapters::blas::gemm::Gemm;
-use forge_adapters::climate_pca::anomalies::{Anomalies, dot};
-use forge_adapters::climate_pca::memory::BLOCK_ENTRIES;
+use forge_adapters::blas::gemm::{Operand, length, lower_triangle, transposed};
+use forge_adapters::climate_pca::blocks::Split;
+use forge_adapters::climate_pca::memory::{GRAM_TILE_LINES, projection_length};
+use forge_adapters::npy::{Dtype, bytes_of, doubles};
+use forge_adapters::pairwise::Pairwise;
+use forge_event::Digest;
 
-/// The number of terms of each dot product that are read and added at a time when a tile of the Gram matrix is
-/// computed. The divisor is the largest number of rows in a tile.
-const TILE_TERMS: u64 = BLOCK_ENTRIES / 512;
-/// The number of samples (rows) and grid points (columns) in each block when the whole data matrix Y is read block by
-/// block.
-const BLOCK_SAMPLES: u64 = 32;
-const BLOCK_POINTS: u64 = 4096;
+/// The samples and the points of a tile that is multiplied by a few vectors. It fits the L2 cache.
+const TILE: [usize; 2] = [96, 504];
 
-/// Splits `0..end` into ranges of length `step`. The last one may be shorter.
-fn split(end: u64, step: u64) -> impl Iterator<Item = Range<u64>> {
-    (0..end).step_by(step as usize).map(move |start| start..end.min(start + step))
+fn pieces(end: usize, step: usize) -> impl Iterator<Item = Range<usize>> + Clone {
+    (0..end).step_by(step).map(move |start| start..end.min(start + step))
 }
 
-fn len(range: &Range<u64>) -> usize {
-    (range.end - range.start) as usize
-}
-
-/// Computes one tile of the Gram matrix of the data matrix Y. The Gram matrix is Y Yᵀ or Yᵀ Y, whichever is smaller.
+/// Returns the lower triangle of the shard's term of G.
 ///
 /// # Errors
-/// If the shard is cancelled, or a blob is unavailable.
-pub fn gram_tile(
-    y: &Anomalies<'_>,
-    [rows, columns]: &[Range<u64>; 2],
-    host: &mut dyn Host,
-    gemm: &dyn Gemm,
-) -> Result<Vec<f64>, Stop> {
-    let size = y.matrix.size;
-    let mut tile = vec![0.0; len(rows) * len(columns)];
-    let mut block = Vec::new();
-    let mut transposed_block = Vec::new();
-    for terms in split(size.terms(), TILE_TERMS) {
-        host.progress(terms.start, size.terms())?;
-        let read = |lines: &Range<u64>, out: &mut Vec<f64>| {
-            if size.is_dual() {
-                y.block(host.blobs(), lines.clone(), terms.clone(), out)
-            } else {
-                y.block(host.blobs(), terms.clone(), lines.clone(), out)
-            }
-        };
-        // `first` is the operand to transpose: the right one of Y Yᵀ, or the left one of Yᵀ Y.
-        let (first, second, width) =
-            if size.is_dual() { (columns, rows, len(&terms)) } else { (rows, columns, len(rows)) };
-        read(first, &mut block)?;
-        transpose(&block, width, &mut transposed_block);
-        // On the diagonal, both operands are the block that has just been read.
-        if first != second {
-            read(second, &mut block)?;
+/// If the shard is cancelled, or a blob or a file cannot be read.
+pub fn gram(reader: &BlockReader<'_>, host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
+    let order = reader.matrix.blocks.order as usize;
+    let mut gemm = Gemm::default();
+    let mut total = Pairwise::new(add);
+    let mut term = vec![0.0; order * order];
+    reader.for_each(host, |block, host| {
+        let mut anomalies = Anomalies::of(block, reader, host.blobs())?;
+        term.fill(0.0);
+        for lines in pieces(anomalies.lines(), GRAM_TILE_LINES as usize) {
+            host.progress(0, 1)?;
+            let tile = anomalies.tile(lines, 0..order);
+            gemm.add_to(Region::Lower, tile.transpose(), tile, &mut term);
         }
-        let (left, right) = if size.is_dual() { (&block, &transposed_block) } else { (&transposed_block, &block) };
-        gemm.f64([len(rows), len(&terms), len(columns)], left, right, &mut tile);
-    }
-    Ok(tile)
+        total.push(lower_triangle(&term, order));
+        Ok(())
+    })?;
+    drop(term);
+    Ok(bytes_of(&total.finish()))
 }
 
-/// Multiplies sets of vectors by Y, the samples × grid points matrix of weighted anomalies. Each product reads Y once,
-/// in the order in which it is stored.
-pub struct Products<'a> {
-    pub y: &'a Anomalies<'a>,
-    pub gemm: &'a dyn Gemm,
+/// Returns the shard's term of G V, given the vectors V as rows.
+///
+/// # Errors
+/// If the shard is cancelled, or a blob or a file cannot be read.
+pub fn multiply(reader: &BlockReader<'_>, vectors: &[f64], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
+    let order = reader.matrix.blocks.order as usize;
+    let mut multiplier = Multiplier::new(reader, &transposed(vectors, order), false);
+    let mut total = Pairwise::new(add);
+    reader.for_each(host, |block, host| {
+        total.push(multiplier.term(&mut Anomalies::of(block, reader, host.blobs())?, host)?);
+        Ok(())
+    })?;
+    Ok(bytes_of(&total.finish()))
 }
 
-impl Products<'_> {
-    /// Reads the whole data matrix block by block. Calls `visit` with each block's range of samples (rows), its
-    /// horizontal position counted in blocks, and its entries.
-    fn scan(&self, host: &mut dyn Host, mut visit: impl FnMut(Range<usize>, usize, &[f64])) -> Result<(), Stop> {
-        let size = self.y.matrix.size;
-        let mut block = Vec::new();
-        for samples in split(size.samples, BLOCK_SAMPLES) {
-            for (panel, points) in split(size.points, BLOCK_POINTS).enumerate() {
-                host.progress(0, 1)?;
-                self.y.block(host.blobs(), samples.clone(), points, &mut block)?;
-                visit(samples.start as usize..samples.end as usize, panel, &block);
-            }
+/// Projects the shard's lines onto the eigenvectors U, and returns what [`finish`](super::finish) needs.
+///
+/// Two more vectors are multiplied along with U: the unit vector that picks the witness, and the probe. The result has
+/// the shard's term of G times all of those vectors, the sum of the squares of its anomalies, and then each line's
+/// products with all of them but the probe.
+///
+/// # Errors
+/// If the shard is cancelled, or a blob or a file cannot be read.
+pub fn project(
+    reader: &BlockReader<'_>,
+    eigenvectors: &Digest,
+    modes: u64,
+    host: &mut dyn Host,
+) -> Result<Vec<u8>, Stop> {
+    let blocks = reader.matrix.blocks;
+    let order = blocks.order as usize;
+    let mut vectors = doubles(host.blobs(), eigenvectors, 0, (modes + 1) * blocks.order)?;
+    let probe = vectors.split_off(modes as usize * order);
+    vectors.extend((0..blocks.order).map(|index| if index == reader.matrix.witness() { 1.0 } else { 0.0 }));
+    vectors.extend(probe);
+    let mut multiplier = Multiplier::new(reader, &transposed(&vectors, order), true);
+    let mut total = Pairwise::new(add);
+    let mut blob = Vec::with_capacity(8 * projection_length(blocks, modes, length(&reader.lines)) as usize);
+    blob.resize(8 * (vectors.len() + 1), 0);
+    reader.for_each(host, |block, host| {
+        total.push(multiplier.term(&mut Anomalies::of(block, reader, host.blobs())?, host)?);
+        for line in multiplier.scores.chunks_exact(multiplier.count) {
+            Dtype::F64.encode(&line[..line.len() - 1], &mut blob);
         }
         Ok(())
-    }
+    })?;
+    let head = bytes_of(&total.finish());
+    blob[..head.len()].copy_from_slice(&head);
+    Ok(blob)
+}
 
-    /// Multiplies the data matrix Y by each vector in `patterns`, which has one entry per grid point. Returns the
-    /// products, which have one entry per sample, and the sum of the squares of all entries of Y.
-    ///
-    /// # Errors
-    /// If the shard is cancelled, or a blob is unavailable.
-    pub fn series(&self, patterns: &[f64], host: &mut dyn Host) -> Result<(Vec<f64>, f64), Stop> {
-        let size = self.y.matrix.size;
-        let count = patterns.len() / size.points as usize;
-        let right = transposed(patterns, size.points as usize);
-        let panels: Vec<&[f64]> = right.chunks(BLOCK_POINTS as usize * count).collect();
-        let mut out = vec![0.0; size.samples as usize * count];
-        let mut sum_of_squares = 0.0;
-        self.scan(host, |samples, panel, block| {
-            let shape = [samples.len(), block.len() / samples.len(), count];
-            self.gemm.f64(shape, block, panels[panel], &mut out[samples.start * count..samples.end * count]);
-            sum_of_squares += dot(block, block);
-        })?;
-        Ok((transposed(&out, count), sum_of_squares))
-    }
+/// Multiplies some vectors by one block after another.
+struct Multiplier {
+    vectors: Vec<f64>,
+    count: usize,
+    /// The number of lines and of their entries in a tile.
+    tile: [usize; 2],
+    sums_squares: bool,
+    gemm: Gemm,
+    /// The product A V of the last block.
+    scores: Vec<f64>,
+}
 
-    /// Multiplies the transposed data matrix Yᵀ by each vector in `series`, which has one entry per sample. Returns the
-    /// products, which have one entry per grid point.
-    ///
-    /// # Errors
-    /// If the shard is cancelled, or a blob is unavailable.
-    pub fn patterns(&self, series: &[f64], host: &mut dyn Host) -> Result<Vec<f64>, Stop> {
-        let size = self.y.matrix.size;
-        let count = series.len() / size.samples as usize;
-        let mut panels: Vec<Vec<f64>> =
-            split(size.points, BLOCK_POINTS).map(|points| vec![0.0; count * len(&points)]).collect();
-        self.scan(host, |samples, panel, block| {
-            let rows = series.chunks_exact(size.samples as usize);
-            let left: Vec<f64> = rows.flat_map(|row| &row[samples.clone()]).copied().collect();
-            self.gemm.f64([count, samples.len(), block.len() / samples.len()], &left, block, &mut panels[panel]);
-        })?;
-
-        // Join the panels side by side.
-        let mut out = Vec::with_capacity(count * size.points as usize);
-        for row in 0..count {
-            panels.iter().for_each(|panel| out.extend(&panel[row * (panel.len() / count)..][..panel.len() / count]));
+impl Multiplier {
+    fn new(reader: &BlockReader<'_>, vectors: &[f64], sums_squares: bool) -> Multiplier {
+        let blocks = reader.matrix.blocks;
+        let [samples, points] = TILE;
+        Multiplier {
+            vectors: vectors.to_vec(),
+            count: vectors.len() / blocks.order as usize,
+            tile: if blocks.split == Split::Points { [points, samples] } else { [samples, points] },
+            sums_squares,
+            gemm: Gemm::default(),
+            scores: Vec::new(),
         }
-        Ok(out)
+    }
+
+    /// Returns a block's term Aᵀ A V, followed by the sum of its squares if that is wanted.
+    fn term(&mut self, anomalies: &mut Anomalies<'_>, host: &mut dyn Host) -> Result<Vec<f64>, Stop> {
+        let count = self.count;
+        let rows = |range: &Range<usize>| range.start * count..range.end * count;
+        let mut term = Vec::with_capacity(self.vectors.len() + 1);
+        term.resize(self.vectors.len(), 0.0);
+        let mut squares = 0.0;
+        self.scores.clear();
+        self.scores.resize(anomalies.lines() * count, 0.0);
+        let parts = pieces(self.vectors.len() / count, self.tile[1]);
+        // The second product of some lines follows the first at once, while their values are still in a cache.
+        for lines in pieces(anomalies.lines(), self.tile[0]) {
+            host.progress(0, 1)?;
+            let scores = &mut self.scores[rows(&lines)];
+            for entries in parts.clone() {
+                let tile = anomalies.tile(lines.clone(), entries.clone());
+                self.gemm.add(tile, Operand::of_rows(&self.vectors[rows(&entries)], count), scores);
+                if self.sums_squares {
+                    squares += dot(tile.values, tile.values);
+                }
+            }
+            for entries in parts.clone() {
+                let tile = anomalies.tile(lines.clone(), entries.clone());
+                self.gemm.add(tile.transpose(), Operand::of_rows(scores, count), &mut term[rows(&entries)]);
+            }
+        }
+        if self.sums_squares {
+            term.push(squares);
+        }
+        Ok(term)
     }
 }

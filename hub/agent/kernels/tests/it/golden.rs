@@ -25,7 +25,7 @@ fn encodings_on(
     let adapter = Registry.newest(kind).and_then(|adapter| adapter.reducer()).expect("the kind is known");
     let spec = adapter.check_spec(&spec, shard_cells).expect("valid spec").spec;
     let plan = adapter
-        .plan(&JobProgress::new(&spec), PlanHints { shard_cells, cpus: 1, has_gpus: false }, blobs)
+        .plan(&JobProgress::new(&spec), PlanHints { shard_cells, cpus: 1, ..PlanHints::default() }, blobs)
         .expect("the inputs exist");
     let mut accumulator = adapter.new_accumulator(&spec, &plan.body);
     let mut first = None;

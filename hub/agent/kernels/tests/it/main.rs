@@ -9,3 +9,5 @@ mod ffmpeg;
 mod golden;
 mod monte_carlo;
 mod opencl;
+mod stages;
+mod volumes;

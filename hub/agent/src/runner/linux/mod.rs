@@ -247,7 +247,8 @@ fn devices(profile: &Profile) -> impl Iterator<Item = &str> {
     DEVICES.into_iter().chain(granted.map(String::as_str)).filter(|device| fs::metadata(device).is_ok())
 }
 
-fn become_nobody() -> rustix::io::Result<()> {
+/// Makes the calling thread run as `nobody`, for good.
+pub fn become_nobody() -> rustix::io::Result<()> {
     let user = Uid::from_raw(NOBODY);
     let group = Gid::from_raw(NOBODY);
     thread::set_thread_groups(&[])?;

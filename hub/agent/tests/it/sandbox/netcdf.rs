@@ -2,12 +2,12 @@
 
 use crate::standalone::Standalone;
 use forge_adapters::climate_pca::ClimatePca;
-use forge_adapters::climate_pca::stage::ShardResult;
-use forge_conformance::{MemoryBlobs, MemoryHost, TestJob};
+use forge_conformance::{MemoryBlobs, TestJob};
 use forge_event::FailureCode;
 use forge_kernels::host::{Host, Stop};
 use forge_projections::adapter::{Adapter, JobProgress, PlanHints};
 use serde_json::{Value, json};
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::fs;
 
@@ -75,24 +75,21 @@ fn members_may_have_different_formats() {
     assert_eq!(mixed, document(["classic_packed.nc", "float.nc"]));
 }
 
-/// Runs the conversion of a file, within its reservation.
-fn convert(blobs: &MemoryBlobs, bytes: &[u8], var: &str) -> Result<Vec<u8>, Stop> {
-    let spec = ClimatePca.check_spec(&spec(blobs, &[bytes], Some(var)), None).expect("valid spec").spec;
-    ClimatePca.check_inputs(&spec, blobs).expect("the hub does not parse NetCDF");
-    let hints = PlanHints { shard_cells: None, cpus: 1, has_gpus: false };
-    let plan = ClimatePca.plan(&JobProgress::new(&spec), hints, blobs).expect("the hub does not parse NetCDF");
-    let resources = ClimatePca.shard_resources(&spec, &plan);
-    assert!((1..=512 << 20).contains(&resources.memory_bytes), "a small file should fit a small agent: {resources:?}");
-    run(&ClimatePca.payload(&spec, &plan.body, 0), &mut MemoryHost::new(blobs).with_resources(resources))
-}
-
-/// Returns the conversion's failure code and message, or `None` if it succeeds.
+/// Runs a job on a file, within its reservations. Returns its failure code and message, or `None` if it succeeds.
 fn fault(blobs: &MemoryBlobs, bytes: &[u8], var: &str) -> Option<(FailureCode, String)> {
-    match convert(blobs, bytes, var) {
-        Ok(_) => None,
-        Err(Stop::Failed { code, detail }) => Some((code, detail)),
-        Err(other) => panic!("{other:?}"),
-    }
+    let spec = spec(blobs, &[bytes], Some(var));
+    let checked = ClimatePca.check_spec(&spec, None).expect("valid spec").spec;
+    let plan = ClimatePca
+        .plan(&JobProgress::new(&checked), PlanHints::default(), blobs)
+        .expect("the hub does not parse NetCDF");
+    let resources = ClimatePca.shard_resources(&checked, &plan);
+    assert!((1..=512 << 20).contains(&resources.memory_bytes), "a small file should fit a small agent: {resources:?}");
+    let failed_shard = Cell::new(false);
+    let run = |payload: &[u8], host: &mut dyn Host| run(payload, host).inspect_err(|_| failed_shard.set(true));
+    let (code, detail) =
+        TestJob { adapter: &ClimatePca, spec, groupings: Vec::new(), blobs, run: &run }.job(None, false).err()?;
+    assert!(!failed_shard.get() || ClimatePca.is_permanent(code), "{code}: {detail}");
+    Some((code, detail))
 }
 
 #[test]
@@ -124,9 +121,7 @@ fn damaged_files_never_crash_the_agent() {
         for at in (8..whole.len()).step_by(whole.len() / 150) {
             let mut damaged = whole.clone();
             damaged[at] ^= 0xff;
-            if let Some((code, detail)) = fault(&blobs, &damaged, "t") {
-                assert!(ClimatePca.is_permanent(code), "{code}: {detail}");
-            }
+            fault(&blobs, &damaged, "t");
         }
     }
 }
@@ -145,14 +140,16 @@ fn groups_that_link_to_each_other_fail_only_their_shard() {
     }
 }
 
+/// The file has nine time steps of 2²⁰ points. Only the first was written, with zeros, and HDF5's fill value is 1.5.
 #[test]
-fn a_large_variable_is_converted_in_pieces() {
+fn chunks_that_were_never_written_have_the_fill_value() {
     let blobs = MemoryBlobs::default();
-    let result = convert(&blobs, include_bytes!("data/unwritten.nc"), "t").expect("the file is converted");
-    let ShardResult(stored) = ShardResult::decode(&result).expect("a conversion result");
-    let [first, last] = [1, 2].map(|at| blobs.get(&stored[at]).expect("the piece is stored"));
-    assert_eq!((stored.len(), first.len()), (3, 64 << 20));
-    assert!(last == 1.5f64.to_le_bytes().repeat(1 << 20), "the last piece should be the ninth time step");
+    let members = [blobs.keep(include_bytes!("data/unwritten.nc")).to_string()];
+    let spec = json!({"members": members, "modes": 1, "outputs": []});
+    let job = TestJob { adapter: &ClimatePca, spec, groupings: Vec::new(), blobs: &blobs, run: &run };
+    let document: Value = serde_json::from_slice(&job.job(None, false).expect("the job succeeds")).expect("JSON");
+    let variance = document["total_variance"]["value"].as_f64().expect("a number") / f64::from(1 << 20);
+    assert!((variance - 1.5 * 1.5 / 9.0).abs() < 1e-9, "{document}");
 }
 
 #[test]

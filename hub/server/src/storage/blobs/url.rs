@@ -15,17 +15,24 @@ pub enum Operation {
     Keep,
     /// Upload as with [`Operation::Keep`], and read the inputs of the attempt's task, but no other attempt's outputs.
     Task,
+    /// Read any input file of the attempt's job.
+    Inputs,
 }
 
 impl Operation {
-    const ALL: [(Operation, &str); 4] =
-        [(Operation::Get, "get"), (Operation::Put, "put"), (Operation::Keep, "keep"), (Operation::Task, "task")];
+    const ALL: [(Operation, &str); 5] = [
+        (Operation::Get, "get"),
+        (Operation::Put, "put"),
+        (Operation::Keep, "keep"),
+        (Operation::Task, "task"),
+        (Operation::Inputs, "inputs"),
+    ];
 
     /// Returns whether a request with this HTTP method is permitted.
     pub fn allows(self, method: &str) -> bool {
         match method {
-            "GET" => matches!(self, Operation::Get | Operation::Task),
-            "PUT" => self != Operation::Get,
+            "GET" => matches!(self, Operation::Get | Operation::Task | Operation::Inputs),
+            "PUT" => matches!(self, Operation::Put | Operation::Keep | Operation::Task),
             // HEAD reveals a blob's size or an upload's progress. Agents must not learn that another agent has uploaded
             // the same blob, because that would reveal a spot check.
             "HEAD" => self != Operation::Keep,
@@ -64,13 +71,13 @@ pub struct Grant {
 impl Grant {
     /// Returns the HTTP method that the URL is signed for: `GET` for a download, and `PUT` for the other operations.
     pub fn method(&self) -> &'static str {
-        if self.operation == Operation::Get { "GET" } else { "PUT" }
+        if self.operation.allows("PUT") { "PUT" } else { "GET" }
     }
 
     /// Returns the message to sign. It includes the digest unless the grant covers any blob.
     pub fn message(&self, digest: &Digest) -> Vec<u8> {
         let path = match self.operation {
-            Operation::Keep | Operation::Task => "*".to_string(),
+            Operation::Keep | Operation::Task | Operation::Inputs => "*".to_string(),
             _ => digest.to_string(),
         };
         format!("forge blob url v1\n{} /v1/blobs/{path}\n{self}", self.method()).into_bytes()

@@ -6,9 +6,9 @@ use super::{
     ATTRIBUTES_BYTES_MAX, ATTRIBUTES_MAX, Annotations, Attributes, Axis, BYTES_MAX, COMPANIONS_MAX, Companion,
     RANK_MAX, Reason, Role, bytes_of,
 };
-use crate::climate_pca::anomalies::bits_of;
 use crate::climate_pca::calendar::Times;
 use crate::climate_pca::cf::{base_name, is_bounds, split_path, text};
+use crate::climate_pca::means::bits_of;
 use crate::climate_pca::netcdf::{AttributeValue, Variable};
 use crate::climate_pca::source::{Dataset, Source};
 use crate::number::Number;

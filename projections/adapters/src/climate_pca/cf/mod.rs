@@ -10,7 +10,8 @@ use super::grid::{AXES_MAX, Coordinate, Grid, POINTS_MAX, ROUNDING_DEGREES, wrap
 use super::members::{field_fault, file_fault};
 use super::netcdf::{Dimension, Header, Variable};
 use super::problem::Problem;
-use super::source::{Contents, Dataset, ENSEMBLE_MAX, SAMPLES_MAX, SampleAxes, Source};
+use super::source::{Contents, Dataset, ENSEMBLE_MAX, SAMPLES_MAX, Source};
+use super::storage::{RANK_MAX, Role};
 use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::string::String;
@@ -22,8 +23,6 @@ use forge_spec::faults::{excerpt, nearest};
 
 /// Maximum number of names listed in an error.
 const NAMES_MAX: usize = 20;
-/// Maximum number of dimensions of a field, including those of length 1.
-const RANK_MAX: usize = 8;
 
 /// Returns a variable's name without its group.
 pub(super) fn base_name(variable: &Variable) -> &str {
@@ -102,7 +101,6 @@ pub fn describe(file: &dyn Dataset, name: Option<&str>) -> Result<Source, SpecFa
         let text = format!("{guess}; choose one, as in `var={name}`");
         warnings.push(Problem::doubt(FailureCode::AmbiguousVariable, text));
     }
-    let version_stride = version_stride(&field, variable, sample_axes);
     let is_spatial =
         |at: &usize| !sample_axes.contains(*at) && field.length(*at) > 1 && !is_versions(field.dimension(*at));
     let space: Vec<usize> = variable.dimensions.iter().copied().filter(is_spatial).collect();
@@ -150,29 +148,24 @@ pub fn describe(file: &dyn Dataset, name: Option<&str>) -> Result<Source, SpecFa
     let units = excerpt(text(variable, "units"));
     let level = level.map(|found| found.values[0]);
     let contents = Contents { samples, members, variable: name, units, times, level, warnings, ..Contents::default() };
-    let before_time = |at: &&usize| sample_axes.time.is_some_and(|time| **at != time);
-    let outer = variable.dimensions.iter().take_while(before_time).filter(|at| !sample_axes.contains(**at));
-    let runs = outer.map(|at| field.length(*at)).product();
+    let role = |at: usize| match space.iter().position(|spatial| *spatial == at) {
+        Some(axis) => Role::Space(axis),
+        None if sample_axes.time == Some(at) => Role::Time,
+        None if sample_axes.member == Some(at) => Role::Member,
+        None if is_versions(field.dimension(at)) => Role::Version,
+        None => Role::Unit,
+    };
+    let roles = variable.dimensions.iter().map(|at| (role(*at), field.length(*at))).collect();
     Ok(Source {
         grid,
         contents,
         decoding,
         variable: index,
         axes: sample_axes,
-        runs,
-        is_fortran: false,
-        version_stride,
+        roles,
         time_variable,
         annotations: Annotations::default(),
     })
-}
-
-/// ERA5 files can hold each value twice, as final and as preliminary (ERA5T) data. If this variable does, returns how
-/// many elements apart the two versions of a value are within one time step.
-fn version_stride(field: &Field<'_>, variable: &Variable, samples: SampleAxes) -> Option<u64> {
-    let at = variable.dimensions.iter().position(|dimension| is_versions(field.dimension(*dimension)))?;
-    let inner = variable.dimensions[at + 1..].iter().filter(|dimension| !samples.contains(**dimension));
-    Some(inner.map(|dimension| field.length(*dimension)).fold(1, u64::saturating_mul))
 }
 
 /// Whether this is the `expver` dimension of an ERA5 reanalysis file, which separates final data from preliminary

@@ -3,7 +3,7 @@
 //! Source: NetCDF Users Guide, "NetCDF Classic Format Specification".
 
 use crate::climate_pca::annotations::extent;
-use crate::climate_pca::anomalies::bits_of;
+use crate::climate_pca::means::bits_of;
 use crate::climate_pca::netcdf::{AttributeValue, Kind};
 use crate::number::Number;
 use alloc::string::String;

@@ -83,7 +83,7 @@ pub fn planned(world: &mut World, e: &StagePlanned, adapters: &dyn Adapters) {
     let plan = Plan { shard_count: e.shards.count(), body: e.plan_body.clone(), last: e.last };
     let shard_cost_ns = adapter.shard_cost_ns(spec, &plan);
     let mut demand = world.demand_of(&job.submitted, adapter);
-    if !job.has_tasks() {
+    if demand.permissions().is_none() {
         demand.providers = world.providers_of(e.job);
     }
     // If the job is pinned to certain builds of its software, the stage's agents need those builds too.
@@ -100,6 +100,7 @@ pub fn planned(world: &mut World, e: &StagePlanned, adapters: &dyn Adapters) {
         discarded: false,
         accumulator_bytes: execution::accumulator_bytes_max(adapter, spec, &plan),
         needs: execution::shard_needs(world, job, adapter, &plan).into(),
+        kept_bytes: adapter.reducer().map_or(0, |reducer| reducer.kept_bytes(spec, &plan.body)),
         added: None,
         submitter: job.by.key,
         reliance,

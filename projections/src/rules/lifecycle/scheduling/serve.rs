@@ -384,7 +384,13 @@ fn offer_untouched(
     // The agent gets at most its even share of the shards, in batches small enough to spread over its CPUs.
     let share = even_share(world, demand, work.untouched().shard_count());
     // Shards can share an assignment only if they are consecutive and need the same resources.
-    let alike_count = share.min(run.count()).min(stage.needs.alike_count(stage.local(first)));
+    let mut alike_count = share.min(run.count()).min(stage.needs.alike_count(stage.local(first)));
+    // A shard whose blocks another agent has kept is placed separately.
+    if stage.kept_bytes > 0 {
+        let may_follow = |shard| world.scheduler.keeper((id, job, shard)).is_none_or(|keeper| keeper == agent);
+        let following = (first + 1..=run.last).take_while(|shard| may_follow(*shard));
+        alike_count = alike_count.min(1 + following.count() as u64);
+    }
     let shards_per_cpu = share.div_ceil(world.scheduler.fleet()[agent].capacity.cpus.into());
     let batch_size = alike_count.min(shards_per_cpu).min(job.batch_size().into()) as u32;
     // The hub limits how many tasks may be starting at once, and a task that waits in a busy agent's queue counts as

@@ -22,6 +22,9 @@ enum Outcome {
     Failed(&'static str),
 }
 
+/// Stands for the second tile of shard 0, in place of a shard's index.
+const SECOND_TILE: u32 = u32::MAX;
+
 /// Runs a job in which `alter` changes the encoded tiles of these stages and shards.
 fn run(job: &Value, places: &[(usize, u32)], blobs: &MemoryBlobs, alter: &dyn Fn(Vec<u8>) -> Vec<u8>) -> Outcome {
     let spec = &Blas.check_spec(job, None).expect("valid spec").spec;
@@ -44,11 +47,13 @@ fn run(job: &Value, places: &[(usize, u32)], blobs: &MemoryBlobs, alter: &dyn Fn
             else {
                 return Outcome::Failed("a later shard");
             };
-            if places.contains(&(done.len(), shard)) {
-                let honest: TileResult = decode(&result).expect("a tile");
-                let tile = alter(blobs.get(&honest.blob).expect("the tile exists").to_vec());
-                is_altered |= blobs.keep(&tile) != honest.blob;
-                result = encode(&TileResult { blob: blobs.keep(&tile), ..honest });
+            let alters_second = shard == 0 && places.contains(&(done.len(), SECOND_TILE));
+            if alters_second || places.contains(&(done.len(), shard)) {
+                let mut altered: TileResult = decode(&result).expect("a tile");
+                let blob = altered.next_diagonal.as_mut().filter(|_| alters_second).unwrap_or(&mut altered.blob);
+                let honest = std::mem::replace(blob, blobs.keep(&alter(blobs.get(blob).expect("the tile exists"))));
+                is_altered |= *blob != honest;
+                result = encode(&altered);
                 if Blas.check_blobs(spec, &plan.body, shard, &result, blobs) != Ok(0) {
                     return Outcome::TileRejected;
                 }
@@ -107,14 +112,17 @@ fn wrong_tiles_are_detected<T: Real>() {
     let batch = json!({"op": "gemm_batched", "A": random(&[16, 6, 7]), "B": random(&[16, 7, 5])});
     assert_errors_are_detected::<T>(&batch, (0, 0), 5, blobs);
     let factor = json!({"op": "cholesky", "A": npy(blobs, &[24, 24], &definite::<T>(rng, 24)), "tile": [8, 8]});
-    for place in [(0, 0), (1, 1), (3, 0), (4, 0)] {
+    for place in [(0, 0), (1, 1), (2, 0)] {
         assert_errors_are_detected::<T>(&factor, place, 8, blobs);
     }
+    // The first shard of a later stage also returns the next diagonal tile.
+    let last_diagonal = (2, SECOND_TILE);
+    assert_errors_are_detected::<T>(&factor, last_diagonal, 8, blobs);
     // Negate the last diagonal entry of the factor L, the only nonzero entry of its column. L·Lᵀ is unchanged, so this
     // tests that the sign of the diagonal is checked too.
     let negate = |tile: &mut [f64]| tile[63] = -tile[63];
-    assert_eq!(run_changed::<T>(&factor, (4, 0), blobs, &negate), Outcome::TileRejected);
-    assert_eq!(run_changed::<T>(&factor, (4, 0), blobs, &|tile| tile[1] = -0.0), Outcome::TileRejected);
+    assert_eq!(run_changed::<T>(&factor, last_diagonal, blobs, &negate), Outcome::TileRejected);
+    assert_eq!(run_changed::<T>(&factor, last_diagonal, blobs, &|tile| tile[1] = -0.0), Outcome::TileRejected);
 }
 
 #[test]

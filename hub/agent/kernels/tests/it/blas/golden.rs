@@ -36,8 +36,9 @@ fn stage_encodings(spec: Value, blobs: &MemoryBlobs) -> String {
             lines.push(String::from_utf8(document).expect("UTF-8"));
             return lines.join("\n") + "\n";
         }
-        let plan =
-            adapter.plan(&past, PlanHints { shard_cells: None, cpus: 1, has_gpus: false }, blobs).expect("a plan");
+        let plan = adapter
+            .plan(&past, PlanHints { shard_cells: None, cpus: 1, ..PlanHints::default() }, blobs)
+            .expect("a plan");
         let mut accumulator = adapter.new_accumulator(&spec, &plan.body);
         let mut last = Vec::new();
         for shard in 0..plan.shard_count as u32 {

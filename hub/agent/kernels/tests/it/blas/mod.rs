@@ -1,6 +1,7 @@
 //! Tests of `blas` and their shared fixtures: array blobs, reference implementations and a job runner.
 
 mod accuracy;
+mod checkers;
 mod checks;
 mod golden;
 mod jobs;

@@ -19,7 +19,7 @@ fn a_wrong_row_is_flagged_by_its_bit() {
     let spec = adapter.check_spec(&job.spec, None).expect("valid spec").spec;
     let plan = adapter.plan(
         &JobProgress::new(&spec),
-        PlanHints { shard_cells: Some(5), cpus: 1, has_gpus: false },
+        PlanHints { shard_cells: Some(5), cpus: 1, ..PlanHints::default() },
         &job.blobs,
     );
     let plan = plan.expect("a plan").body;
@@ -73,7 +73,7 @@ fn corrupt_payload_never_panics() {
     let spec = adapter.check_spec(&job.spec, None).expect("valid spec").spec;
     let plan = adapter.plan(
         &JobProgress::new(&spec),
-        PlanHints { shard_cells: Some(1), cpus: 1, has_gpus: false },
+        PlanHints { shard_cells: Some(1), cpus: 1, ..PlanHints::default() },
         &job.blobs,
     );
     let payload = adapter.payload(&spec, &plan.expect("a plan").body, 1);

@@ -70,7 +70,7 @@ fn hub_rejects_group_losses_that_do_not_fit_the_events() {
     let job = job(json!(["group_elt"]));
     let adapter = Registry.newest("cat_model").expect("a built-in kind");
     let spec = adapter.check_spec(&job.spec, None).expect("a valid spec").spec;
-    let hints = PlanHints { shard_cells: Some(1000), cpus: 1, has_gpus: false };
+    let hints = PlanHints { shard_cells: Some(1000), cpus: 1, ..PlanHints::default() };
     let plan = adapter.plan(&JobProgress::new(&spec), hints, &job.blobs).expect("a plan").body;
     let result = kernel::run(&adapter.payload(&spec, &plan, 0), &mut MemoryHost::new(&job.blobs)).expect("a result");
     let part: ShardResult = decode(&result).expect("a well-formed result");

@@ -21,7 +21,7 @@ fn encodings() -> String {
     let job = Job::new(TRACKS, EXPOSURE, spec);
     let adapter = Registry.newest("cat_model").and_then(|adapter| adapter.reducer()).expect("a built-in kind");
     let spec = adapter.check_spec(&job.spec, Some(5)).expect("valid spec").spec;
-    let hints = PlanHints { shard_cells: Some(5), cpus: 1, has_gpus: false };
+    let hints = PlanHints { shard_cells: Some(5), cpus: 1, ..PlanHints::default() };
     let mut text = String::from_utf8(spec.clone()).expect("canonical JSON is UTF-8") + "\n";
     let mut done: Vec<(Vec<u8>, u64, Box<dyn Accumulator>)> = Vec::new();
     for last in [false, true] {

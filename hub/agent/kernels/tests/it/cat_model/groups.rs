@@ -139,7 +139,7 @@ fn wrong_records_are_flagged() {
     let job = grouped_by(&["region"], &portfolio());
     let adapter = Registry.newest("cat_model").expect("a built-in kind");
     let spec = adapter.check_spec(&job.spec, None).expect("valid spec").spec;
-    let hints = PlanHints { shard_cells: Some(6), cpus: 1, has_gpus: false };
+    let hints = PlanHints { shard_cells: Some(6), cpus: 1, ..PlanHints::default() };
     let plan = adapter.plan(&JobProgress::new(&spec), hints, &job.blobs).expect("a plan").body;
     let result = kernel::run(&adapter.payload(&spec, &plan, 0), &mut MemoryHost::new(&job.blobs));
     let part: ShardResult = decode(&result.expect("an honest agent")).expect("a result");

@@ -2,7 +2,7 @@
 
 use super::files::{DOUBLE, FLOAT, INT, SHORT, Variable, field, latitudes, masked, netcdf, npy, npy_f32};
 use super::{array, bench, outcome};
-use forge_conformance::{MemoryBlobs, TestJob};
+use forge_conformance::MemoryBlobs;
 use serde_json::{Value, json};
 
 const GROUPINGS: [Option<u64>; 3] = [None, Some(4), Some(24)];
@@ -58,15 +58,6 @@ fn conforms_with_fewer_points_than_samples() {
         assert_eq!(array(&blobs, &document["pcs"]).0, [25, 3]);
         assert_eq!(array(&blobs, &document["reconstruction"][1]).0, [16, 12]);
     }
-}
-
-#[test]
-fn simd_and_scalar_products_give_the_same_bits() {
-    let blobs = MemoryBlobs::default();
-    let member = blobs.keep(&npy(&[70, 9, 9], &field(70, 9, 9, 1))).to_string();
-    let simd = bench(&blobs, json!({"members": [member], "modes": 2}), &[None]);
-    let document = simd.job(None, false).expect("the job succeeds");
-    assert_eq!(TestJob { run: &forge_kernels::climate_pca::run, ..simd }.job(Some(900), false), Ok(document));
 }
 
 #[test]

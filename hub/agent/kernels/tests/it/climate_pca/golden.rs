@@ -1,15 +1,14 @@
 //! Golden encodings of one job's plans, payloads, results, accumulators and result document.
 
-use super::bench;
-use super::checks::stages;
 use super::files::{field, npy};
+use super::staged;
 use forge_adapters::climate_pca::ClimatePca;
-use forge_adapters::climate_pca::convert::PIECES_MAX;
+use forge_adapters::climate_pca::blocks::{Blocks, SHARDS_MAX, Split};
 use forge_adapters::climate_pca::map::{CELLS_MAX, Coordinates, Outline};
-use forge_adapters::climate_pca::plan::{MEAN_SHARDS_MAX, TILES_MAX};
-use forge_adapters::climate_pca::source::SAMPLES_MAX;
-use forge_adapters::climate_pca::stage::{Matrix, Payload, Piece, Size, Stage, Step};
-use forge_adapters::npy::Dtype;
+use forge_adapters::climate_pca::spec::MEMBERS_MAX;
+use forge_adapters::climate_pca::stage::{Matrix, Payload, Size, Stage, Step};
+use forge_adapters::volumes::hashes::Tables;
+use forge_adapters::volumes::stage::{Hashed, Marked, Work};
 use forge_conformance::MemoryBlobs;
 use forge_contract::adapter::{Adapter, Reducer};
 use forge_event::Digest;
@@ -28,17 +27,20 @@ fn encodings_match_the_golden_file() {
         "outputs": ["eofs", "pcs", "netcdf", "reconstruction"]});
     let checked = ClimatePca.check_spec(&spec, None).expect("valid spec").spec;
     let mut found = String::new();
-    for (plan, results) in stages(&blobs, &checked, 2) {
-        let mut accumulator = ClimatePca.new_accumulator(&checked, &plan.body);
-        accumulator.fold(0, &results[0]);
-        let payload = ClimatePca.payload(&checked, &plan.body, 0);
-        for bytes in [&plan.body, &payload, &results[0], &accumulator.encode()] {
+    let end = staged(&blobs, spec, Some(2)).run(&mut |computed| {
+        if computed.shard > 0 {
+            return;
+        }
+        let mut accumulator = ClimatePca.new_accumulator(&checked, computed.plan);
+        accumulator.fold(0, computed.result);
+        for bytes in
+            [computed.plan, &ClimatePca.payload(&checked, computed.plan, 0), computed.result, &accumulator.encode()]
+        {
             found += &hex(bytes);
             found.push('\n');
         }
-    }
-    let document = bench(&blobs, spec, &[None]).job(Some(2), false).expect("the job succeeds");
-    found += &String::from_utf8(document).expect("a document is UTF-8");
+    });
+    found += &end.document().to_string();
     found.push('\n');
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/golden/climate_pca.txt");
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
@@ -54,17 +56,25 @@ fn largest_plan_and_payload_fit_inline() {
     let most = u64::MAX;
     let matrix = Matrix {
         size: Size { samples: most, points: most, groups: most, trends: most, modes: most },
-        catalog: blob,
-        pieces: vec![Piece { blob, samples: SAMPLES_MAX, dtype: Dtype::F64 }; PIECES_MAX],
-        means: vec![blob; MEAN_SHARDS_MAX as usize],
+        blocks: Blocks { split: Split::Points, lines: most, order: most, block_lines: most, line_read_ns: most },
+        shard_lines: most,
+        design: blob,
+        file_count: most,
+        value_bytes: most,
+        reader_bytes: most,
+        means: vec![blob; SHARDS_MAX as usize],
         mean_points: most,
-        decompression_ns: most,
     };
     let axis = Coordinates::new(0, &[0.0; CELLS_MAX]);
     let outline = Outline { shape: vec![most; 3], latitudes: axis.clone(), longitudes: axis };
-    let gram = Some((most, vec![blob; (TILES_MAX * (TILES_MAX + 1) / 2) as usize]));
-    let payload = Payload { stage: Stage::Compute(matrix, Step::Solve { gram, outline }), shard: u32::MAX };
-    assert!(encode(&payload).len() <= INLINE_BYTES_MAX);
+    let step = Step::Finish { eigenvectors: blob, modes: most, parts: vec![blob; SHARDS_MAX as usize], outline };
+    let payload = encode(&Payload { stage: Stage::Compute(Box::new(matrix), step), shard: u32::MAX });
+    let files = Hashed {
+        listing: blob,
+        digests: vec![blob; MEMBERS_MAX + 1],
+        tables: Tables { blobs: vec![blob; 64], length: most },
+    };
+    assert!(Marked { project_name: blob, work: Work::Compute { files, payload } }.encode().len() <= INLINE_BYTES_MAX);
 }
 
 /// Never regenerate this file. It has the spec, the plans and the document of a job that release 0.1 ran.
@@ -87,9 +97,10 @@ fn plans_and_results_do_not_grow_with_the_field() {
         let blobs = MemoryBlobs::default();
         let member = blobs.keep(&npy(&[samples, points], &field(samples, 1, points, 1))).to_string();
         let spec = json!({"members": [member], "modes": 1, "detrend": true, "outputs": ["netcdf", "reconstruction"]});
-        let spec = ClimatePca.check_spec(&spec, None).expect("valid spec").spec;
-        let stages = stages(&blobs, &spec, 1 << 30);
-        stages.iter().map(|(plan, results)| plan.body.len() + results.concat().len()).sum()
+        let mut largest = 0;
+        let job = staged(&blobs, spec, Some(1 << 30));
+        job.run(&mut |computed| largest = largest.max(computed.plan.len() + computed.result.len())).document();
+        largest
     };
     let small = logged_bytes(4, 4);
     for large in [logged_bytes(20_000, 4), logged_bytes(4, 20_000)] {

@@ -2,6 +2,7 @@
 
 mod areas_and_trends;
 mod attributes;
+mod audit;
 mod bad_input;
 mod checks;
 mod conformance;
@@ -10,26 +11,62 @@ mod errors;
 #[path = "../../../../../../projections/adapters/tests/it/bad_input/files.rs"]
 mod files;
 mod golden;
+mod iteration;
 mod metadata;
 mod oracle;
 mod reading;
 
+use crate::stages::StagedJob;
 use forge_adapters::climate_pca::ClimatePca;
+use forge_adapters::climate_pca::members::job_fault;
+use forge_adapters::climate_pca::source::Source;
+use forge_adapters::climate_pca::spec::Selection;
+use forge_adapters::climate_pca::stage::Input;
+use forge_adapters::climate_pca::storage::{Filter, Storage};
+use forge_agent::runner::netcdf;
 use forge_conformance::{MemoryBlobs, TestJob};
-use forge_contract::adapter::Adapter;
+use forge_contract::adapter::{Adapter, Fault, PlanHints};
 use forge_event::FailureCode;
-use forge_kernels::blas::SimdGemm;
+use forge_kernels::climate_pca::Netcdf;
 use forge_kernels::host::{Host, Stop};
-use netcdf_reader::NcFile;
+use netcdf_reader::{BytesStorage, NcFile};
 use serde_json::{Value, json};
+use std::sync::Arc;
 
-/// Runs a shard as an agent does, but reads NetCDF files without a sandbox.
+/// Parses NetCDF files as an agent does, but without a sandbox.
+struct Trusted;
+
+impl Netcdf for Trusted {
+    fn describe(&self, input: &Input, selection: &Selection, host: &mut dyn Host) -> Result<(Source, Storage), Stop> {
+        let file = BytesStorage::new(host.blobs().whole(&input.blob, input.bytes)?);
+        Ok(netcdf::describe(Arc::new(file), selection.var.as_deref())?)
+    }
+
+    fn unfilter(
+        &self,
+        filter: &Filter,
+        chunk: &[u8],
+        value_bytes: usize,
+        bytes_max: usize,
+        out: &mut Vec<u8>,
+    ) -> Result<(), Fault> {
+        netcdf::unfilter(filter, chunk, value_bytes, bytes_max, out).map_err(|fault| job_fault(fault.at("")))
+    }
+}
+
 pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
-    forge_kernels::climate_pca::run_with(payload, host, &SimdGemm::default(), &mut |input, selection, first, host| {
-        let file = tempfile::NamedTempFile::new().expect("a temporary file");
-        std::fs::write(file.path(), host.blobs().whole(&input.blob, input.bytes)?).expect("the file is writable");
-        Ok(forge_agent::runner::netcdf::extract(file.path(), selection.var.as_deref(), first)?)
-    })
+    forge_kernels::climate_pca::run(payload, host, &Trusted)
+}
+
+/// Builds a job that runs stage by stage.
+pub fn staged(blobs: &MemoryBlobs, spec: Value, shard_cells: Option<u64>) -> StagedJob<'_> {
+    StagedJob {
+        adapter: &ClimatePca,
+        spec,
+        hints: PlanHints { shard_cells, cpus: 1, ..PlanHints::default() },
+        blobs,
+        run: &run,
+    }
 }
 
 /// Opens the NetCDF file that a result document refers to.
@@ -44,9 +81,13 @@ pub fn spec_of(blobs: &MemoryBlobs, files: &[Vec<u8>], mut more: Value) -> Value
     more
 }
 
-/// Runs a job once, and returns its result document or the code and detail of its error.
+/// Returns a job's result document or the code and detail of its error. They must be the same whether one shard computes
+/// everything or each block has its own.
 pub fn outcome(blobs: &MemoryBlobs, spec: Value) -> Result<Value, (FailureCode, String)> {
-    bench(blobs, spec, &[None]).job(None, false).map(|document| serde_json::from_slice(&document).expect("JSON"))
+    let job = bench(blobs, spec, &[None]);
+    let [whole, spread] = [None, Some(1)].map(|cells| job.job(cells, false));
+    assert_eq!(whole, spread);
+    whole.map(|document| serde_json::from_slice(&document).expect("JSON"))
 }
 
 /// Asserts that a job is refused with `code`, and returns its result document once it waives that code.

@@ -1,9 +1,9 @@
-//! Unusual and invalid input files, as the conversion reads them.
+//! Unusual and invalid input files.
 
-use super::files::{BYTE, CHAR, DOUBLE, FLOAT, GRID, SHORT, Variable, field, latitudes, netcdf, north, variable};
+use super::files::{BYTE, CHAR, DOUBLE, FLOAT, GRID, SHORT, Variable, field, latitudes, netcdf, north, npy, variable};
 use super::{netcdf_output, outcome, spec_of, waived};
-use forge_adapters::climate_pca::array;
-use forge_adapters::npy::{Dtype, Header};
+use forge_adapters::blas::gemm::transposed;
+use forge_adapters::npy::{Dtype, Header, bytes_of};
 use forge_conformance::MemoryBlobs;
 use forge_event::FailureCode;
 use serde_json::{Value, json};
@@ -140,15 +140,14 @@ fn labels_in_latin_1_keep_their_characters() {
     }
 }
 
+/// The series are longer than what the reader decodes or fetches at a time, or much shorter.
 #[test]
-fn a_slab_in_fortran_order_has_a_run_of_each_time_series() {
-    for (samples, points) in [(500, 70), (600, 3)] {
-        let blobs = MemoryBlobs::default();
+fn fortran_order_gives_the_same_result() {
+    for (samples, points) in [(500, 70), (70_000, 3), (3, 9000)] {
+        let values = field(samples, 1, points, 1);
         let header = Header { fortran: true, ..Header::c_order(Dtype::F64, &[samples, points]) };
-        let values: Vec<u8> = field(points, 1, samples, 1).into_iter().flat_map(f64::to_le_bytes).collect();
-        let blob = blobs.keep(&[header.encode(), values.clone()].concat());
-        let (header, _) = array::open(&blobs, &blob).expect("a field");
-        let runs = Vec::from_iter(values.chunks(8 * samples as usize).map(|series| &series[8 * 3..8 * 5]));
-        assert_eq!(array::read(&blobs, &blob, &header, 3..5), Ok(runs.concat()));
+        let fortran = [header.encode(), bytes_of(&transposed(&values, points as usize))].concat();
+        let expected = job(&[npy(&[samples, points], &values)], json!({"modes": 2})).expect("the job succeeds");
+        assert_eq!(job(&[fortran], json!({"modes": 2})), Ok(expected));
     }
 }

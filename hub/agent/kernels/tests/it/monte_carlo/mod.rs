@@ -34,7 +34,7 @@ fn run(spec: &Value, shard_cells: Option<u64>, blobs: &MemoryBlobs) -> (Value, P
     let document = job.job(shard_cells, false).expect("the job succeeds");
     let spec = adapter.check_spec(spec, shard_cells).expect("valid spec").spec;
     let plan = adapter
-        .plan(&JobProgress::new(&spec), PlanHints { shard_cells, cpus: 4, has_gpus: false }, blobs)
+        .plan(&JobProgress::new(&spec), PlanHints { shard_cells, cpus: 4, ..PlanHints::default() }, blobs)
         .expect("a plan");
     let payload = Payload::decode(&adapter.payload(&spec, &plan.body, 0)).expect("valid payload");
     (serde_json::from_slice(&document).expect("a document is JSON"), payload)

@@ -298,7 +298,7 @@ fn resampling_needs_a_host_and_costs_more_for_longer_columns() {
     let mut spec = good("bootstrap");
     spec["params"]["column"] = json!(blobs.keep(&column(&values)).to_string());
     let spec = adapter().check_spec(&spec, None).expect("valid spec").spec;
-    let hints = PlanHints { shard_cells: None, cpus: 1, has_gpus: false };
+    let hints = PlanHints { shard_cells: None, cpus: 1, ..PlanHints::default() };
     let plan = adapter().plan(&JobProgress::new(&spec), hints, &blobs).expect("the inputs exist");
     assert!((50_000_000..2_000_000_000).contains(&adapter().shard_cost_ns(&spec, &plan)));
     let known = adapter().metadata(&spec, &[&plan.body]);

@@ -52,7 +52,7 @@ fn spec() -> impl Strategy<Value = Value> {
 fn planned(spec: &Value, shard_cells: Option<u64>) -> (Vec<u8>, Plan) {
     let checked = adapter().check_spec(spec, shard_cells).expect("valid spec").spec;
     let plan = adapter()
-        .plan(&JobProgress::new(&checked), PlanHints { shard_cells, cpus: 3, has_gpus: false }, &NoBlobs)
+        .plan(&JobProgress::new(&checked), PlanHints { shard_cells, cpus: 3, ..PlanHints::default() }, &NoBlobs)
         .expect("planning needs no blobs");
     (checked, plan)
 }

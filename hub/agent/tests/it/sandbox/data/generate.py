@@ -31,8 +31,12 @@ def half(file):
     file["t"].attrs.create("scale_factor", 0.5, dtype="f2")
 
 
+def first_step(file):
+    """Zeros in the first time step. The chunks of the others are never written."""
+    file["t"][0] = 0
+
+
 write("half.nc", half)
 write("cycle.nc", cycle)
 write("paths.nc", paths)
-# 72 MiB of fill values, which is three slabs and two pieces.
-write("unwritten.nc", shape=(9, 1024, 1024), chunks=(1, 1024, 1024), fillvalue=1.5)
+write("unwritten.nc", first_step, (9, 1024, 1024), chunks=(1, 1024, 1024), fillvalue=1.5, compression="gzip")

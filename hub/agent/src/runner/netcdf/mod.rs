@@ -1,54 +1,51 @@
-//! Reads a classic NetCDF or NetCDF-4 file as a [`Dataset`], and extracts the values of one variable in slabs. A slab
-//! is a range of consecutive samples, such as time steps.
+//! Parses a classic NetCDF or NetCDF-4 file, to describe one variable and find where its values are stored.
 //!
 //! This runs in the sandbox: a crafted file can make `netcdf-reader` overflow its stack or allocate without end.
 
+mod filters;
+mod layout;
+mod remote;
+
+pub use filters::unfilter;
+pub(crate) use remote::serve;
+
 use crate::machine::disk;
 use forge_adapters::climate_pca::cf;
-use forge_adapters::climate_pca::convert::{SLAB_BYTES, hdf5_slab_bytes_max};
 use forge_adapters::climate_pca::members::job_fault;
 use forge_adapters::climate_pca::netcdf::{AttributeValue, Dimension, Header, Variable};
 use forge_adapters::climate_pca::source::{Dataset, Slab, Source};
+use forge_adapters::climate_pca::storage::{CHUNK_BYTES_MAX, Storage};
 use forge_adapters::number::Number;
 use forge_contract::adapter::Fault;
 use forge_event::FailureCode;
 use forge_spec::encoding::encode;
 use forge_spec::faults::FileFault;
-use hdf5_reader::{Attribute, FilterRegistry, Hdf5File};
+use hdf5_reader::storage::DynStorage;
+use hdf5_reader::{Attribute, Hdf5File, StorageBuffer};
 use netcdf_reader::classic::data::compute_record_stride;
 use netcdf_reader::nc4::attributes::is_internal_attribute;
 use netcdf_reader::{
     BlockCacheStorage, Error, NcAttrValue, NcAttribute, NcFile, NcMetadataMode, NcOpenOptions, NcSliceInfo,
-    NcSliceInfoElem, NcType, RangeRequestStorage,
+    NcSliceInfoElem, NcType,
 };
-use ruzstd::decoding::StreamingDecoder;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
-use std::fs::{self, File};
-use std::io::{self, Read, Write};
+use std::fs;
+use std::io::{self, Write};
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
-/// The scratch files that the reader reads and writes.
-pub(crate) const INPUT: &str = "in";
-pub(crate) const SOURCE: &str = "source";
-pub(crate) const SLAB: &str = "slab";
+/// The scratch file into which the reader writes its result.
+pub(crate) const DESCRIPTION: &str = "description";
 /// Block size and block count of the metadata cache.
-const BLOCK_BYTES: usize = 256 * 1024;
-const BLOCKS_MAX: usize = 64;
-/// The maximum size and number of entries of the cache of decompressed chunks of a NetCDF-4 file. The cache can be
-/// small, because reading a range of samples needs each chunk only once.
+const BLOCK_BYTES: usize = 16 << 10;
+const BLOCKS_MAX: usize = 1024;
+/// The maximum size and number of entries of the cache of decompressed chunks, which are those of coordinates.
 const CHUNKS_BYTES_MAX: usize = 16 << 20;
 const CHUNKS_MAX: usize = 1 << 16;
-/// The maximum size of a decompressed chunk of a NetCDF-4 file, and of one read from such a file.
-const CHUNK_BYTES_MAX: usize = 256 << 20;
-/// The number of values that are read from a classic NetCDF file at a time. The limit counts values instead of bytes,
-/// because the library needs memory for each value if they are not adjacent in the file.
-const CLASSIC_SLAB_VALUES: u64 = SLAB_BYTES / 8;
-/// HDF5 filter ID of Zstandard.
-const ZSTANDARD: u16 = 32015;
+/// The lengths of the start of a classic file within which its header is looked for, one after another.
+const HEADER_BYTES: [usize; 3] = [64 << 10, 2 << 20, 32 << 20];
 
 /// What the sandboxed NetCDF reader prints to stdout, as JSON: success, or the code and message of its failure.
 pub(crate) type Answer = Result<(), (FailureCode, String)>;
@@ -74,80 +71,66 @@ fn truncated() -> FileFault {
     FileFault::new(FailureCode::NetcdfTruncated, "the NetCDF file is truncated", "upload the complete file")
 }
 
-/// The main function of the sandboxed NetCDF reader. It extracts samples of `variable`, starting at `first`, from the
-/// input file in the current directory. It then prints an [`Answer`] and returns the exit code.
-pub(super) fn main(variable: Option<&str>, first: u64) -> i32 {
-    let answer: Answer = write_slab(variable, first).map_err(|fault| (fault.code, fault.detail));
+/// Turns a fault of a file into that of the job.
+pub(crate) fn to_job_fault(fault: FileFault) -> Fault {
+    job_fault(fault.at(""))
+}
+
+/// The main function of the sandboxed NetCDF reader. It reads a file of `file_bytes` from the agent at the other end of
+/// `channel`, and writes the [`DESCRIPTION`] of `variable`. It then prints an [`Answer`] and returns the exit code.
+pub(super) fn main(variable: Option<&str>, file_bytes: u64, channel: OwnedFd) -> i32 {
+    let written = describe(Arc::new(remote::storage(channel.into(), file_bytes)), variable).and_then(|description| {
+        let written = fs::write(DESCRIPTION, encode(&description));
+        written.map_err(|error| disk::fault(FailureCode::ScratchUnwritable, "the scratch directory", &error))
+    });
+    let answer: Answer = written.map_err(|fault| (fault.code, fault.detail));
     let answer = serde_json::to_string(&answer).expect("an answer is JSON");
     i32::from(writeln!(io::stdout(), "{answer}").is_err())
 }
 
-/// Writes two files into the current directory: the description ([`Source`]) of a variable of the input file, and the
-/// raw values of some of its samples, starting at `first`.
-fn write_slab(variable: Option<&str>, first: u64) -> Result<(), Fault> {
-    let (source, slab) = extract(Path::new(INPUT), variable, first)?;
-    let written = fs::write(SOURCE, encode(&source)).and_then(|()| fs::write(SLAB, slab));
-    written.map_err(|error| disk::fault(FailureCode::ScratchUnwritable, "the scratch directory", &error))
-}
-
-/// Reads a variable of a NetCDF file. Returns its description, and the raw values of some consecutive samples, starting
-/// at `first`. Outside the sandbox, call this only for a trusted file.
+/// Describes a variable of a NetCDF file, and how the file stores it. Outside the sandbox, call this only for a trusted
+/// file.
 ///
 /// # Errors
 /// If the file is unreadable, or the variable is not a field, which is a series of samples on a grid.
-pub fn extract(path: &Path, variable: Option<&str>, first: u64) -> Result<(Source, Vec<u8>), Fault> {
-    let to_job_fault = |fault: FileFault| job_fault(fault.at(""));
-    let file = Netcdf::open(path).map_err(fault).map_err(to_job_fault)?;
+pub fn describe(bytes: DynStorage, variable: Option<&str>) -> Result<(Source, Storage), Fault> {
+    let file_bytes = bytes.len();
+    let file = Netcdf::open(Arc::new(BlockCacheStorage::new(bytes, BLOCK_BYTES, BLOCKS_MAX)))
+        .map_err(fault)
+        .map_err(to_job_fault)?;
     let mut source = cf::describe(&file, variable).map_err(job_fault)?;
-    if first == 0 {
-        source.inspect(&file).map_err(to_job_fault)?;
-    }
-    let end = first + slab_samples(&file, &source);
-    let slab = source.read(&file, first..end).map_err(to_job_fault)?;
-    Ok((source, slab))
-}
-
-/// Returns how many samples to read from the file at a time. If possible, that is a whole number of the file's
-/// compressed chunks, so that each chunk is decompressed only once.
-fn slab_samples(file: &Netcdf, source: &Source) -> u64 {
-    if file.is_classic() {
-        return (CLASSIC_SLAB_VALUES / source.sample_values()).max(1);
-    }
-    let [usual_samples, samples_max] =
-        [SLAB_BYTES, hdf5_slab_bytes_max(file.bytes)].map(|bytes| (bytes / source.sample_bytes()).max(1));
-    if source.contents.steps() <= usual_samples {
-        return usual_samples;
-    }
-    let read_chunk_samples = || {
-        let field = &file.header.variables[source.variable];
-        let time_axis = field.dimensions.iter().position(|dimension| Some(*dimension) == source.axes.time)?;
-        let chunks = Hdf5File::open(&file.path).ok()?.dataset(&field.name).ok()?.chunks()?;
-        Some(u64::from(*chunks.get(time_axis)?))
+    source.inspect(&file).map_err(to_job_fault)?;
+    let name = &file.header.variables[source.variable].name;
+    let storage = match &file.hdf5 {
+        Some(hdf5) => layout::of_hdf5(hdf5, name, &source),
+        None => layout::of_classic(&file.file, name, &source),
     };
-    let chunk_samples = read_chunk_samples().unwrap_or(1).clamp(1, samples_max);
-    (usual_samples / chunk_samples).max(1) * chunk_samples
+    let storage = storage.and_then(|storage| if storage.fits(file_bytes) { Ok(storage) } else { Err(truncated()) });
+    Ok((source, storage.map_err(to_job_fault)?))
 }
 
 struct Netcdf {
     file: NcFile,
-    path: PathBuf,
-    bytes: u64,
+    /// The same file without the NetCDF data model, unless it is a classic one.
+    hdf5: Option<Hdf5File>,
+    bytes: DynStorage,
     /// The variables of all groups, named by their paths.
     header: Header,
 }
 
 impl Netcdf {
     /// Opens a file, and flattens the dimensions, variables and attributes of all its groups into one header.
-    fn open(input: &Path) -> Result<Netcdf, Error> {
-        let (file, is_lossy) = open(input)?;
+    fn open(bytes: DynStorage) -> Result<Netcdf, Error> {
+        let (file, is_lossy) = open(&bytes)?;
+        let hdf5 = if file.as_classic().is_none() { Some(Hdf5File::from_storage(bytes.clone())?) } else { None };
         // Lenient parsing drops the attributes that NetCDF has no type for, so those are looked up in the HDF5 file.
-        let hdf5 = if is_lossy { Some(Hdf5File::open(input)?) } else { None };
+        let lenient = hdf5.as_ref().filter(|_| is_lossy);
         let mut header = Header::default();
         let mut dimension_indices = BTreeMap::new();
         let mut groups = vec![(String::new(), file.root_group()?)];
         while let Some((prefix, group)) = groups.pop() {
             groups.extend(group.groups.iter().map(|group| (format!("{prefix}{}/", group.name), group)));
-            let hdf5_attributes = hdf5.as_ref().and_then(|hdf5| hdf5.group(&prefix).ok()?.attributes().ok());
+            let hdf5_attributes = lenient.and_then(|hdf5| hdf5.group(&prefix).ok()?.attributes().ok());
             header.attributes.extend(attributes(
                 &group.attributes,
                 &hdf5_attributes.unwrap_or_default(),
@@ -170,17 +153,13 @@ impl Netcdf {
                 }
                 let name = format!("{prefix}{}", variable.name);
                 let kind = kind(variable.dtype());
-                let dataset = hdf5.as_ref().and_then(|hdf5| hdf5.dataset(&name).ok());
+                let dataset = lenient.and_then(|hdf5| hdf5.dataset(&name).ok());
                 let hdf5_attributes = dataset.map(|dataset| dataset.attributes()).unwrap_or_default();
                 let attributes = attributes(variable.attributes(), &hdf5_attributes, "");
                 header.variables.push(Variable { name, dimensions, kind, attributes });
             }
         }
-        Ok(Netcdf { file, path: input.into(), bytes: fs::metadata(input)?.len(), header })
-    }
-
-    fn is_classic(&self) -> bool {
-        self.file.as_classic().is_some()
+        Ok(Netcdf { file, hdf5, bytes, header })
     }
 
     /// Returns the bytes of a character array in a classic file. The library would replace those that are not UTF-8.
@@ -189,9 +168,10 @@ impl Netcdf {
         let mut bytes = vec![0; variable.shape().iter().product::<u64>() as usize];
         let record_bytes = if variable.is_record_var { variable.record_size as usize } else { bytes.len() };
         let stride = compute_record_stride(self.file.variables()?)?;
-        let file = File::open(&self.path)?;
         for (index, record) in bytes.chunks_mut(record_bytes).enumerate() {
-            file.read_exact_at(record, variable.data_offset + index as u64 * stride)?;
+            record.copy_from_slice(
+                self.bytes.read_range(variable.data_offset + index as u64 * stride, record.len())?.as_ref(),
+            );
         }
         Ok(bytes)
     }
@@ -243,7 +223,7 @@ impl Dataset for Netcdf {
     }
 
     fn read_text(&self, variable: &Variable, width: usize) -> Result<String, FileFault> {
-        let strings = if self.is_classic() {
+        let strings = if self.hdf5.is_none() {
             self.characters(&variable.name).map_err(fault)?.chunks(width).map(decode_text).collect()
         } else {
             self.file.read_variable_as_strings(&variable.name).map_err(fault)?
@@ -261,10 +241,25 @@ fn decode_text(padded: &[u8]) -> String {
     }
 }
 
-/// Opens a classic NetCDF file by mapping it into memory. It is not read in ranges like a NetCDF-4 file, because the
-/// library then rejects most headers of more than 64 KiB.
-fn open_classic(input: &Path) -> Result<NcFile, Error> {
-    let file = NcFile::open(input)?;
+/// A classic file that answers a read of its header with at least this many bytes. The library asks for 64 KiB, and takes
+/// most headers that continue beyond those for malformed.
+struct LongHeader(DynStorage, usize);
+
+impl hdf5_reader::Storage for LongHeader {
+    fn len(&self) -> u64 {
+        self.0.len()
+    }
+
+    fn read_range(&self, offset: u64, count: usize) -> hdf5_reader::error::Result<StorageBuffer> {
+        let LongHeader(bytes, header_bytes) = self;
+        let is_header = offset == 0 && count >= HEADER_BYTES[0];
+        bytes.read_range(offset, if is_header { count.max(*header_bytes).min(bytes.len() as usize) } else { count })
+    }
+}
+
+fn open_classic(bytes: &DynStorage) -> Result<NcFile, Error> {
+    let open = |header_bytes| NcFile::from_storage(Arc::new(LongHeader(bytes.clone(), header_bytes)));
+    let file = open(HEADER_BYTES[0]).or_else(|_| open(HEADER_BYTES[1])).or_else(|_| open(HEADER_BYTES[2]))?;
     for variable in file.variables()? {
         // The library would read the wrong bytes for a variable whose record dimension is not its first.
         if variable.dimensions().iter().skip(1).any(|dimension| dimension.is_unlimited) {
@@ -276,30 +271,21 @@ fn open_classic(input: &Path) -> Result<NcFile, Error> {
 
 /// Opens a file, falling back to lenient parsing for HDF5 files that are not strictly NetCDF-4. Also returns whether
 /// it has fallen back.
-fn open(input: &Path) -> Result<(NcFile, bool), Error> {
-    let mut signature = [0; 3];
-    File::open(input)?.read_exact(&mut signature)?;
-    if signature == *b"CDF" {
-        return Ok((open_classic(input)?, false));
+fn open(bytes: &DynStorage) -> Result<(NcFile, bool), Error> {
+    if bytes.read_range(0, 3)?.as_ref() == b"CDF" {
+        return Ok((open_classic(bytes)?, false));
     }
     let open = |metadata_mode| -> Result<NcFile, Error> {
-        let source = File::open(input)?;
-        let ranges = RangeRequestStorage::new(source.metadata()?.len(), move |first, count| {
-            let mut buffer = vec![0; count];
-            source.read_exact_at(&mut buffer, first)?;
-            Ok(buffer)
-        });
         let options = NcOpenOptions {
             chunk_cache_bytes: CHUNKS_BYTES_MAX,
             chunk_cache_slots: CHUNKS_MAX,
-            max_read_bytes: CHUNK_BYTES_MAX,
-            max_chunk_bytes: CHUNK_BYTES_MAX,
-            filter_registry: Some(filters()),
+            max_read_bytes: CHUNK_BYTES_MAX as usize,
+            max_chunk_bytes: CHUNK_BYTES_MAX as usize,
+            filter_registry: Some(filters::registry()),
             metadata_mode,
             ..NcOpenOptions::default()
         };
-        let blocks = BlockCacheStorage::new(Arc::new(ranges), BLOCK_BYTES, BLOCKS_MAX);
-        let file = NcFile::from_storage_with_options(Arc::new(blocks), options)?;
+        let file = NcFile::from_storage_with_options(bytes.clone(), options)?;
 
         // Parse the metadata now, so that an error in it leads to the fallback.
         file.root_group()?;
@@ -309,19 +295,6 @@ fn open(input: &Path) -> Result<(NcFile, bool), Error> {
         Ok(file) => Ok((file, false)),
         Err(error) => open(NcMetadataMode::Lossy).map(|file| (file, true)).map_err(|_| error),
     }
-}
-
-/// Returns the library's filters plus Zstandard.
-fn filters() -> FilterRegistry {
-    let mut filters = FilterRegistry::new();
-    let zstandard = |bytes: &[u8]| -> io::Result<Vec<u8>> {
-        let mut chunk = Vec::new();
-        let decoder = StreamingDecoder::new(bytes).map_err(io::Error::other)?;
-        decoder.take(CHUNK_BYTES_MAX as u64).read_to_end(&mut chunk)?;
-        Ok(chunk)
-    };
-    filters.register(ZSTANDARD, Box::new(move |_, bytes, _| Ok(zstandard(bytes)?)));
-    filters
 }
 
 /// Maps a NetCDF type to a number format, or `None` if it is not numeric.

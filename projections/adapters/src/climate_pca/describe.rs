@@ -1,77 +1,70 @@
-//! The hub's side of the conversion stages, in which agents rewrite the input files as [`Piece`]s: blobs of plain
-//! floats with one row per sample.
+//! The hub's side of the first stages, in which agents parse the input files and describe them. No values are read.
 //!
-//! A shard converts a *run* of consecutive files. The files alone determine how they are split into runs, so the same
+//! A shard describes a *run* of consecutive files. The files alone determine how they are split into runs, so the same
 //! files always produce the same errors.
 
 use super::annotations::Annotations;
 use super::area::{self, AreaFile};
 use super::catalog::Catalog;
-use super::grid::Grid;
+use super::findings::Findings;
+use super::grid::{Grid, PointOrder};
 use super::members::{FILES_MAX, Members, field_fault, job_fault};
-use super::source::{Contents, Format, SAMPLES_MAX};
+use super::source::{Contents, Format};
 use super::spec::Spec;
-use super::stage::{Conversion, Input, Piece, ShardResult};
+use super::stage::{Files, Input};
+use super::storage::Storage;
 use super::{array, memory};
 use alloc::format;
 use alloc::vec::Vec;
 use core::ops::Range;
-use forge_contract::adapter::{Blobs, Fault, SpecFault, UploadLimit};
+use forge_contract::adapter::{Blobs, Fault, SpecFault};
 use forge_event::{Digest, FailureCode};
 use forge_spec::encoding::{at_most, decode};
 use forge_spec::faults::FileFault;
 use serde::{Deserialize, Serialize};
 
-/// Maximum size of a piece, which is a blob of samples that have been converted to plain floats. An agent holds a whole
-/// piece in memory.
-pub const PIECE_BYTES_MAX: u64 = 64 << 20;
-/// Maximum number of pieces (blobs of converted samples) per job. The plans of the later stages list them all.
-pub const PIECES_MAX: usize = 1400;
-/// Maximum number of pieces (blobs of converted samples) that one shard may produce from its input files.
-pub const RUN_PIECES_MAX: usize = 512;
 /// Maximum total size of the input files.
 pub const INPUT_BYTES_MAX: u64 = 48 << 30;
-/// The values in an input file are read in blocks of about this size.
-pub const SLAB_BYTES: u64 = 32 << 20;
-const LISTING_BYTES_MAX: u64 = 192 << 20;
-/// What one conversion shard may upload. This can far exceed the size of its input files, because HDF5 compresses and
-/// does not store unwritten chunks.
-pub const UPLOAD_LIMIT: UploadLimit = UploadLimit {
-    bytes: RUN_PIECES_MAX as u64 * PIECE_BYTES_MAX + LISTING_BYTES_MAX,
-    blobs: 1 + RUN_PIECES_MAX as u64,
-};
+/// Maximum size of an encoded [`Listing`].
+pub const LISTING_BYTES_MAX: u64 = 192 << 20;
 
-/// A run (the files that one shard converts) ends once it has `RUN_FILES` files or `RUN_BYTES` bytes. For a large
+/// A run (the files that one shard describes) ends once it has `RUN_FILES` files or `RUN_BYTES` bytes. For a large
 /// input, each limit is raised to the total divided by [`RUN_SHARES`].
 const RUN_FILES: usize = 32;
 const RUN_BYTES: u64 = 32 << 20;
 const RUN_SHARES: usize = 128;
 const RUN_FILES_MAX: usize = FILES_MAX / RUN_SHARES;
-/// Maximum number of input files that one stage converts. The stage's plan lists them all.
+/// Maximum number of input files that one stage describes. The stage's plan lists them all.
 const STAGE_FILES_MAX: usize = 1024;
 /// Maximum number of files that the hub opens at submission.
 const CHECKED_FILES_MAX: usize = 512;
 
-/// What a shard reports about the input files that it converted: their grid, their contents, and the blobs that hold
-/// the converted data.
+/// How an input file stores its values.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct StoredFile {
+    pub storage: Storage,
+    /// The index of the order of its points, in a list that has each different order once.
+    pub order: usize,
+}
+
+/// What a shard reports about the input files that it has parsed.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Listing {
     /// The grid of the first file, which the others match.
     pub grid: Grid,
     #[serde(deserialize_with = "at_most::<_, _, RUN_FILES_MAX>")]
-    pub files: Vec<Contents>,
-    #[serde(deserialize_with = "at_most::<_, _, RUN_PIECES_MAX>")]
-    pub pieces: Vec<Piece>,
-    /// The user's cell area for each grid point, in the order of the converted data, or `None` if this shard did not
-    /// read any areas.
+    pub files: Vec<(Contents, StoredFile)>,
+    #[serde(deserialize_with = "at_most::<_, _, RUN_FILES_MAX>")]
+    pub orders: Vec<PointOrder>,
+    /// The user's cell area for each grid point in canonical order, or `None` if this shard did not read any areas.
     pub areas: Option<Vec<f64>>,
     /// The combined metadata of the files, to be copied to the NetCDF output.
     pub annotations: Annotations,
 }
 
 impl Listing {
-    /// Reads a shard's report about the files that it converted, or returns `None` if the report is malformed.
-    /// `held_bytes` is the memory that the caller already uses, which is included in the memory that this reserves.
+    /// Reads a listing, or returns `None` if it is malformed. `held_bytes` is the memory that the caller already uses,
+    /// which is included in the memory that this reserves.
     ///
     /// # Errors
     /// If the blob cannot be read.
@@ -82,23 +75,26 @@ impl Listing {
         }
         memory::reserve(blobs, held_bytes + memory::listing_bytes(bytes))?;
         let Some(listing) = decode::<Listing>(&blobs.whole(blob, LISTING_BYTES_MAX)?) else { return Ok(None) };
-        let Listing { grid, areas, files, pieces, annotations, .. } = &listing;
-        // This is a closure so that the sum is taken only after each piece has been checked, and cannot overflow.
-        let sample_count = || pieces.iter().map(|piece| piece.samples).sum::<u64>();
+        let Listing { grid, areas, files, orders, annotations } = &listing;
+        let is_consistent = |(contents, file): &(Contents, StoredFile)| {
+            contents.is_consistent()
+                && orders.get(file.order).is_some_and(|order| file.storage.is_consistent(contents, order))
+        };
         let is_valid = grid.is_consistent()
             && areas.as_ref().is_none_or(|areas| areas.len() as u64 == grid.points() && area::check(areas).is_ok())
-            && files.iter().all(Contents::is_consistent)
-            && pieces.iter().all(|piece| (1..=SAMPLES_MAX).contains(&piece.samples))
-            && files.iter().map(|file| file.samples).sum::<u64>() == sample_count()
-            && annotations.is_consistent(grid, sample_count());
+            && orders.iter().all(|order| order.is_consistent(grid.points()))
+            && files.iter().all(is_consistent)
+            && annotations.is_consistent(grid, files.iter().map(|(contents, _)| contents.samples).sum());
         Ok(if is_valid { Some(listing) } else { None })
     }
 }
 
-/// Returns the maximum number of bytes that are read at a time from a NetCDF-4 file of this size. That is also the
-/// largest HDF5 chunk that the file may have.
-pub fn hdf5_slab_bytes_max(file_bytes: u64) -> u64 {
-    file_bytes.saturating_mul(16).clamp(48 << 20, 256 << 20)
+/// Returns the index of an order in `orders`, to which it is added if it is new.
+pub fn index_of(order: &PointOrder, orders: &mut Vec<PointOrder>) -> usize {
+    orders.iter().rposition(|known| known == order).unwrap_or_else(|| {
+        orders.push(order.clone());
+        orders.len() - 1
+    })
 }
 
 fn unreadable(members: &Members, index: usize) -> impl Fn(Fault) -> SpecFault {
@@ -133,7 +129,7 @@ fn format_of(spec: &Spec, members: &Members, index: usize, blobs: &dyn Blobs) ->
 }
 
 /// Checks at submission what the headers of `.npy` files reveal. NetCDF files, and all but the first files of a long
-/// list, are only checked when they are converted.
+/// list, are only checked when agents describe them.
 ///
 /// # Errors
 /// The first error found.
@@ -149,7 +145,7 @@ pub fn check_headers(spec: &Spec, blobs: &dyn Blobs) -> Result<(), SpecFault> {
         if index == CHECKED_FILES_MAX || format_of(spec, &members, index, blobs)? != Format::Npy {
             return Ok(());
         }
-        let (_, source) = array::open(blobs, blob).map_err(|fault| members.blame(index, fault))?;
+        let (source, _) = array::open(blobs, blob).map_err(|fault| members.blame(index, fault))?;
         held_bytes += source.contents.memory_bytes();
         let grid_bytes = memory::POINT_BYTES * source.grid.points();
         memory::reserve(blobs, held_bytes + grid_bytes).map_err(unreadable(&members, index))?;
@@ -173,8 +169,8 @@ pub fn check_headers(spec: &Spec, blobs: &dyn Blobs) -> Result<(), SpecFault> {
     Catalog::new(spec, &members, grid, &files, areas, blobs).map(drop)
 }
 
-/// Given the sizes of the input files, returns for each conversion stage the range of files that each of its shards
-/// converts. There are at most 2 · [`RUN_SHARES`] + 1 such ranges in all.
+/// Given the sizes of the input files, returns for each stage the range of files that each of its shards
+/// describes. There are at most 2 · [`RUN_SHARES`] + 1 such ranges in all.
 fn schedule(sizes: &[u64]) -> Vec<Vec<Range<usize>>> {
     let files_max = sizes.len().div_ceil(RUN_SHARES).max(RUN_FILES);
     let bytes_max = sizes.iter().sum::<u64>().div_ceil(RUN_SHARES as u64).max(RUN_BYTES);
@@ -196,11 +192,11 @@ fn schedule(sizes: &[u64]) -> Vec<Vec<Range<usize>>> {
     stages
 }
 
-/// Plans the conversion stage with this index.
+/// Plans the stage with this index.
 ///
 /// # Errors
 /// If a file cannot be read.
-pub fn stage(spec: &Spec, index: usize, blobs: &dyn Blobs) -> Result<Conversion, Fault> {
+pub fn stage(spec: &Spec, index: usize, blobs: &dyn Blobs) -> Result<Files, Fault> {
     let members = Members::of(spec, blobs).map_err(job_fault)?;
     let sizes = sizes(&members, blobs).map_err(job_fault)?;
     let stages = schedule(&sizes);
@@ -215,32 +211,37 @@ pub fn stage(spec: &Spec, index: usize, blobs: &dyn Blobs) -> Result<Conversion,
         runs.push((run.start, inputs));
     }
     let area = AreaFile::of(spec, &members, blobs)?;
-    Ok(Conversion { selection: spec.selection(), manifest: spec.manifest, runs, stages: stages.len() as u32, area })
+    Ok(Files { selection: spec.selection(), manifest: spec.manifest, runs, stages: stages.len() as u32, area })
 }
 
-/// The combined outcome of converting all input files: their description, the blobs of converted data, and the metadata
-/// for the NetCDF output.
-pub struct Combined {
+/// All that is known about a job's input files.
+#[derive(Debug)]
+pub struct Inputs {
+    pub members: Members,
     pub catalog: Catalog,
-    pub pieces: Vec<Piece>,
+    pub files: Vec<StoredFile>,
+    pub orders: Vec<PointOrder>,
+    /// The metadata for the NetCDF output.
     pub annotations: Annotations,
+    /// The memory that all of this takes.
+    pub memory_bytes: u64,
 }
 
-/// Combines the results of all conversion shards, in order.
+/// Combines the listings of all shards, in order, with what has been found in the values so far.
 ///
 /// # Errors
 /// If the members do not match each other or the spec, or exceed a limit.
-pub fn combine(spec: &Spec, results: &[ShardResult], blobs: &dyn Blobs) -> Result<Combined, Fault> {
+pub fn combine(spec: &Spec, listings: &[Digest], findings: &Findings, blobs: &dyn Blobs) -> Result<Inputs, Fault> {
     let members = Members::of(spec, blobs).map_err(job_fault)?;
     let mut first_grid: Option<Grid> = None;
-    let mut files: Vec<Contents> = Vec::new();
-    let mut pieces: Vec<Piece> = Vec::new();
+    let mut contents: Vec<Contents> = Vec::new();
+    let mut files: Vec<StoredFile> = Vec::new();
+    let mut orders: Vec<PointOrder> = Vec::new();
     let mut held_bytes = memory::members_bytes(&members);
     let mut areas = None;
     let mut annotations = Annotations::default();
-    for ShardResult(result) in results {
-        // A result's first blob is its listing, which describes the files that the shard converted.
-        let listing = Listing::read(blobs, &result[0], held_bytes + memory::annotations_bytes(annotations.bytes()))?
+    for blob in listings {
+        let listing = Listing::read(blobs, blob, held_bytes + memory::annotations_bytes(annotations.bytes()))?
             .expect("stored results passed their checks");
         match &first_grid {
             Some(first_grid) => {
@@ -255,20 +256,22 @@ pub fn combine(spec: &Spec, results: &[ShardResult], blobs: &dyn Blobs) -> Resul
                 annotations = listing.annotations;
             }
         }
-        held_bytes += listing.files.iter().map(Contents::memory_bytes).sum::<u64>();
-        files.extend(listing.files);
-        pieces.extend(listing.pieces);
-        if pieces.len() > PIECES_MAX {
-            let detail = format!(
-                "the uncompressed input data exceeds the limit of {PIECES_MAX} pieces of up to {} MiB each",
-                PIECE_BYTES_MAX >> 20
-            );
-            return Err(Fault::new(FailureCode::TooLarge, detail));
+        let known_orders = orders.len();
+        let indices = Vec::from_iter(listing.orders.iter().map(|order| index_of(order, &mut orders)));
+        held_bytes += 3 * orders[known_orders..].iter().map(PointOrder::memory_bytes).sum::<usize>() as u64;
+        for (file_contents, file) in listing.files {
+            held_bytes += file_contents.memory_bytes() + file.storage.memory_bytes();
+            contents.push(file_contents);
+            files.push(StoredFile { order: indices[file.order], ..file });
         }
     }
-    let catalog = Catalog::new(spec, &members, first_grid.expect("a stage has shards"), &files, areas, blobs)
-        .map_err(job_fault)?;
-    Ok(Combined { catalog, pieces, annotations })
+    let grid = first_grid.expect("a stage has shards");
+    findings.annotate(&mut contents, grid.points());
+    let catalog = Catalog::new(spec, &members, grid, &contents, areas, blobs).map_err(job_fault)?;
+    let memory_bytes =
+        held_bytes + memory::annotations_bytes(annotations.bytes()) + memory::catalog_bytes(catalog.size.samples, 0);
+    memory::reserve(blobs, memory_bytes)?;
+    Ok(Inputs { members, catalog, files, orders, annotations, memory_bytes })
 }
 
 #[cfg(test)]

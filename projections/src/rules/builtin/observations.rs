@@ -1,0 +1,42 @@
+//! Disputes about what a file on a volume contains.
+//!
+//! A job that reads a volume starts by hashing its files, and all later shards check what they read against those
+//! hashes. The hashes are *observations*: two honest agents report different ones if the file changes between their
+//! readings. An agent that lies about a hash looks just the same, so neither case can count against an agent.
+//!
+//! The agents vote as in any other dispute. Suppose that A reports X, and that B, which checks A, reports Y:
+//!
+//! * If X wins, it is confirmed. B cannot fail the job by itself.
+//! * If Y wins, A's results are recalled, and other agents compute them again. So A cannot fail the job either.
+//! * If neither wins, the file is hashed again. When that keeps happening, the job fails.
+
+use super::verdicts::prevailing_result;
+use crate::rules::base::decider::Decider;
+use crate::rules::base::jobs::fail;
+use crate::verification::SpotCheck;
+use crate::world::World;
+use forge_event::{AbandonReason, AttemptNumber, Diagnostic, Failure, FailureCode, LeaseId, Runs, SpotCheckAbandoned};
+
+/// A job fails if a disputed observation came from this attempt or a later one.
+const LAST_ATTEMPT: AttemptNumber = 4;
+
+/// Gives up an observation that has not won its dispute, so that it is made again or its job fails.
+pub(super) fn discard(d: &mut Decider<'_>, check: &SpotCheck) {
+    let LeaseId { job, shard, attempt } = check.result.lease;
+    d.emit(SpotCheckAbandoned { job, shards: Runs::one(shard), reason: AbandonReason::Unanswered });
+    if attempt >= LAST_ATTEMPT {
+        let text = "agents keep finding different contents in an input file on a volume".into();
+        let last = Diagnostic { code: FailureCode::VolumeFileChanged, text };
+        fail(d, job, Failure::Permanent { shard, attempts: attempt, last });
+    }
+}
+
+/// Keeps the shards of a job's stages so far from the agent whose observation is being discarded, if others agree on another one.
+pub(super) fn note_outvoted(world: &mut World, check: &SpotCheck) {
+    let LeaseId { job, shard, .. } = check.result.lease;
+    let has_lost = || prevailing_result(world, check).is_some_and(|digest| digest != check.result.digest);
+    if world.jobs[job].is_observed(shard) && has_lost() {
+        world.jobs.set_excluded(job, check.result.agent, true);
+        world.scheduler.refresh_queue(job, &world.jobs[job]);
+    }
+}
