@@ -62,13 +62,14 @@ def usage(pid: int) -> Usage:
 
 
 def warm_memory() -> None:
-    """Touches most of the free memory, and frees it again.
+    """Touches as much memory as work on the files in the current folder may need, and frees it again.
 
-    A virtual machine may return free memory to its host within seconds. Whoever touches it next then pays up to 50 times
-    the usual time, which would decide the comparison.
+    A virtual machine may return free memory to its host within seconds. Whoever touches it next then pays up to 50
+    times the usual time, which would decide the comparison.
     """
     free_bytes = os.sysconf("SC_AVPHYS_PAGES") * mmap.PAGESIZE
-    with mmap.mmap(-1, free_bytes // 4 * 3, flags=mmap.MAP_PRIVATE) as memory:
+    input_bytes = sum(path.stat().st_size for path in Path().iterdir() if path.is_file())
+    with mmap.mmap(-1, min(free_bytes // 4 * 3, 4 * input_bytes + 2**30), flags=mmap.MAP_PRIVATE) as memory:
         memory.madvise(mmap.MADV_HUGEPAGE)
         for offset in range(0, len(memory), mmap.PAGESIZE):
             memory[offset] = 1
