@@ -140,9 +140,9 @@ def _model(name: str, size: int) -> Model:
         case "expr":
             return Model(f"expr expression={EXPRESSION}", expression, None)
         case "var":
-            np.save("input", 0.7 * np.eye(size) + 0.3)
+            np.save("input", 0.2**2 * (0.7 * np.eye(size) + 0.3))
             weights = ",".join(["1"] * size)
-            deviation = (0.7 * size + 0.3 * size**2) ** 0.5
+            deviation = 0.2 * (0.7 * size + 0.3 * size**2) ** 0.5
             return Model(f"portfolio_var weights={weights} covariance=@input.npy", portfolio, deviation)
         case "mean":
             return Model("bootstrap column=@input.npy", resampled_mean, _write_column(size))
