@@ -67,10 +67,10 @@ def test_portfolio_takes_arrays_and_has_quantiles(hub: forge_hub.Client) -> None
     assert re.search(r"p5.*-0\.\d{4} \(95% CI -0\.\d{4} to .*-0\.\d{4} ± 0\.00\d\d<", returns._repr_html_(), re.S)
 
 
-def test_product_that_cannot_run_in_parallel_says_so(hub: forge_hub.Client) -> None:
+def test_product_with_a_small_output_runs_in_parallel(hub: forge_hub.Client) -> None:
     job = hub.kinds.blas(np.ones((160_000, 256), "i1"), op="syrk", transA=True)
-    with pytest.warns(forge_hub.ForgeWarning, match="cannot run in parallel"):
-        assert job.result()[0, 0] == 160_000
+    assert np.array_equal(job.result(), np.full((256, 256), 160_000))
+    assert hub.request("GET", f"/v1/jobs/{job.id}")["progress"]["total"] > 1
 
 
 def test_model_takes_files_and_arrays_that_exceed_a_request(hub: forge_hub.Client, tmp_path: Path) -> None:
