@@ -313,9 +313,10 @@ impl Explainer<'_> {
             if queue.jobs(requirement_class, job.project()).any(|other| other != id.job) {
                 let headline = format!("{busy}, and the job shares capacity with other work of its project");
                 // The next higher priority doubles the job's share, but only among the jobs of the same person.
-                let is_own = |other: JobId| other != id.job && queue.person_of(other) == queue.person_of(id.job);
+                let (project, owner) = queue.person_of(id.job).expect("the job is waiting");
+                let mut own_jobs = queue.jobs_of_owner(requirement_class, project, owner);
                 let priority = job.submitted.priority;
-                let would_help = priority < 9 && queue.jobs(requirement_class, job.project()).any(is_own);
+                let would_help = priority < 9 && own_jobs.any(|other| other != id.job);
                 let remedy = if would_help { Some(Remedy::RaisePriority(id.job, priority + 1)) } else { None };
                 return Why::new(Reason::BehindOtherJobs, None, headline).suggesting(remedy);
             }

@@ -186,7 +186,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
             world.scheduler.reserve_prefetched_tasks(e.agent, &world.jobs);
         }
         Event::LeaseExpired(e) => scheduling::apply::expired(world, e),
-        Event::SchedulingChanged(e) => world.scheduler.set_preempt_after(e.preempt_after, now.elapsed),
+        Event::SchedulingChanged(e) => world.scheduler.set_preempt_after(e.preempt_after, &world.jobs, now.elapsed),
         Event::PreemptionOrdered(e) => scheduling::preemption::ordered(world, e),
         Event::MoveRequested(e) => scheduling::moves::requested(world, e),
         Event::LeaseRevoked(e) => scheduling::apply::revoked(world, e),
@@ -286,4 +286,5 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         // Record the request's idempotency key, so that a repeat of the request is recognized.
         world.tenants.remember(by, now);
     }
+    world.scheduler.refresh_claims(&world.jobs);
 }

@@ -101,13 +101,16 @@ pub struct Fleet {
     /// The users who have ever registered as an agent's owner, or set whether a provider may run their jobs in place.
     #[serde(default)]
     pub(super) in_place_users: CowSet<UserId>,
+    /// The agents that [`Scheduler::refresh_claims`](super::Scheduler::refresh_claims) has yet to look at.
+    #[serde(skip)]
+    pub(super) changed: Vec<AgentId>,
 }
 
 impl_root!(Fleet {
     agents, provider_classes, ready, in_grace, allowed_providers, disallowed_providers, named_providers, open_projects,
     outvoted, trusted_providers, in_place_users;
     classes, ready_counts
-});
+} except changed);
 
 impl Index<AgentId> for Fleet {
     type Output = FleetAgent;
@@ -118,6 +121,14 @@ impl Index<AgentId> for Fleet {
 }
 
 impl Fleet {
+    pub(super) fn ids(&self) -> impl Iterator<Item = AgentId> {
+        self.agents.keys().copied()
+    }
+
+    pub(super) fn get(&self, id: AgentId) -> Option<&FleetAgent> {
+        self.agents.get(&id)
+    }
+
     /// Returns the classes of agents that have connected, including recent ones that no agent is in any more.
     pub fn classes(&self) -> impl Iterator<Item = &AgentClass> {
         self.classes.iter().map(|(_, class)| class)
@@ -209,6 +220,14 @@ impl Fleet {
     /// Returns the best-ranked agent that has room for a shard and that `is_eligible`.
     pub(crate) fn first_with_room(&self, demand: &Demand, is_eligible: impl Fn(AgentId) -> bool) -> Option<AgentId> {
         self.best_of_each_class(demand, is_eligible).into_iter().min().map(|(.., id)| id)
+    }
+
+    /// Returns the agents that can take another lease, meet a demand, and have the free resources for it.
+    pub(crate) fn with_free_resources_for(&self, demand: &Demand) -> impl Iterator<Item = AgentId> {
+        let size = demand.resources();
+        let of_class = move |class| self.search(class, move |bounds| bounds.free_max.covers(size));
+        let agents = self.ready_classes(demand, u32::MAX).flat_map(of_class).map(|(.., id)| id);
+        agents.filter(move |id| self.meets(*id, demand))
     }
 
     /// Returns the ranks of one class's agents that can take another lease and whose resources pass `may_match`, best
@@ -479,6 +498,7 @@ impl Fleet {
 
     /// Changes an agent's record, and keeps the indexes in step.
     pub(super) fn update(&mut self, id: AgentId, change: impl FnOnce(&mut FleetAgent)) {
+        self.changed.push(id);
         let agent = self.agents.get_mut(&id).expect("every enrolled agent is in the fleet");
         let is_in_grace = |agent: &FleetAgent| !agent.is_connected && agent.leases > 0;
         let was_in_grace = is_in_grace(agent);

@@ -51,6 +51,7 @@
 mod attempts;
 mod backfill;
 mod builds;
+mod claims;
 mod classes;
 mod conditions;
 mod consent;
@@ -76,6 +77,7 @@ mod untouched;
 pub use attempts::{Attempts, Observed};
 pub(crate) use attempts::{Interrupted, Meter};
 pub(crate) use backfill::{Timetable, Withheld, WithheldAgents};
+pub(crate) use claims::{Claims, Line, Person, ShardCounts, WaitingShards};
 pub use classes::AgentClass;
 pub(crate) use conditions::{Condition, Test};
 pub use consent::{Outvoted, Refusal};
@@ -173,13 +175,15 @@ pub struct Scheduler {
     starts: starts::Starts,
     #[serde(default)]
     preemptions: Preemptions,
+    #[serde(default)]
+    claims: Claims,
     /// See [`SearchesLimited`](forge_event::SearchesLimited).
     search_limit: Option<u16>,
     #[serde(skip)]
     pending_work: PendingWork,
 }
 
-impl_root!(Scheduler { work, queue, backoffs, rerunning, cancellations, leases, finished, fleet, shortages, speculation, locality, timing, track_records, attempts, starts, preemptions; search_limit } except pending_work);
+impl_root!(Scheduler { work, queue, backoffs, rerunning, cancellations, leases, finished, fleet, shortages, speculation, locality, timing, track_records, attempts, starts, preemptions, claims; search_limit } except pending_work);
 
 impl Scheduler {
     /// Returns the states of a job's shards, or `None` unless the job is admitted and unfinished.
@@ -339,6 +343,7 @@ impl Scheduler {
         work.is_paused = Stop::of(job).is_some();
         work.last_attempt = 1;
         self.queue.add_job(id, job.project(), owner, job.submitted.priority);
+        self.pending_work.changed_jobs.push(id);
     }
 
     /// Changes the states of a job's shards, and keeps the queue and the timers in step.
@@ -387,6 +392,7 @@ impl Scheduler {
         let describe = |(entry, first)| (entry, work.demand(job, first), work.smallest(entry));
         let entries = if work.is_paused { Vec::new() } else { work.entries().map(describe).collect() };
         self.queue.set_entries(id, &entries, activity);
+        self.pending_work.changed_jobs.push(id);
     }
 
     /// Queues the shards of a new stage for their first attempt.
@@ -474,6 +480,7 @@ impl Scheduler {
     pub(crate) fn update_job(&mut self, id: JobId, job: &Job, cluster: &Cluster) {
         let Some(work) = self.work.get(&id) else { return };
         self.queue.set_priority(id, job.submitted.priority);
+        self.pending_work.changed_jobs.push(id);
         let is_paused = Stop::of(job).is_some();
         if work.is_paused == is_paused {
             return;
@@ -514,6 +521,8 @@ impl Scheduler {
     pub(crate) fn remove_job(&mut self, id: JobId) {
         let Some(work) = self.work.remove(&id) else { return };
         self.queue.remove_job(id);
+        self.pending_work.changed_jobs.push(id);
+        self.fleet.changed.extend(self.leases.of_job(id).map(|(agent, _)| agent));
         if let Some(at) = work.next_backoff_end() {
             self.backoffs.remove(&(at, id));
         }

@@ -49,6 +49,8 @@ pub(super) struct PendingWork {
     pub returned: Vec<(AgentId, LeaseId)>,
     /// See [`Scheduler::vacated`].
     pub vacated: Vec<(AgentId, JobId)>,
+    /// The jobs that [`Scheduler::refresh_claims`] has yet to look at.
+    pub changed_jobs: Vec<JobId>,
     /// The last job that had shards requeued, and the event that ended their leases.
     pub requeued: Option<(JobId, EventIndex)>,
     /// The agent whose results were accepted last, and how many of them this batch has accepted.

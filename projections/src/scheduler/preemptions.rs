@@ -6,6 +6,7 @@
 use super::Scheduler;
 use crate::collections::CowMap;
 use crate::digest::impl_root;
+use crate::jobs::Jobs;
 use forge_event::{AgentId, DurationMs, Elapsed, JobId, LeaseId, ShardIndex};
 use serde::{Deserialize, Serialize};
 
@@ -54,9 +55,10 @@ impl Scheduler {
         &self.preemptions
     }
 
-    pub(crate) fn set_preempt_after(&mut self, after: Option<DurationMs>, now: Elapsed) {
+    pub(crate) fn set_preempt_after(&mut self, after: Option<DurationMs>, jobs: &Jobs, now: Elapsed) {
         self.preemptions.set_at = now;
         self.preemptions.after = after;
+        self.reset_claims(jobs);
     }
 
     pub(crate) fn order_preemption(&mut self, lease: LeaseId, order: PreemptionOrder) {

@@ -364,6 +364,11 @@ impl Passed {
         self.entries.insert((position.job, position.entry));
         self.cursors.insert((position.project, position.owner), (position.job_time, position.job));
     }
+
+    /// Makes further searches skip all entries of the user who has the entry at `position`.
+    pub fn add_owner(&mut self, position: QueuePosition) {
+        self.cursors.insert((position.project, position.owner), (u128::MAX, JobId(0)));
+    }
 }
 
 /// What a search of the queue is looking for.
@@ -497,7 +502,8 @@ impl Queue {
             .flat_map(move |(_, owner)| self.jobs_of_owner(requirement_class, project, owner))
     }
 
-    fn jobs_of_owner(
+    /// Returns the job of each of a user's entries with one requirement class.
+    pub fn jobs_of_owner(
         &self,
         requirement_class: RequirementClass,
         project: ProjectId,

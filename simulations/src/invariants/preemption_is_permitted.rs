@@ -1,6 +1,7 @@
 //! The hub stops a task for fair share only while preemption is on, for another person, and once. It never stops a
 //! task in place, a shard of a built-in kind or someone's last shard, and never asks an agent that cannot do it. Only
-//! such an order lets an attempt end as `preempted_for_share`.
+//! such an order lets an attempt end as `preempted_for_share`. The running totals from which the shares are computed
+//! always agree with the jobs and the leases.
 //!
 //! The rules simulator checks the shares themselves, with tasks that are long enough for that.
 
@@ -36,7 +37,7 @@ impl Invariant for PreemptionIsPermitted {
                 _ => {}
             }
         }
-        Ok(())
+        ensure(world.scheduler.has_current_claims(&world.jobs), || "the totals for fair shares are stale".into())
     }
 }
 

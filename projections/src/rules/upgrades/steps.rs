@@ -27,7 +27,8 @@ fn to_format_3(world: &mut World) {
     }
 }
 
-/// Format 5 tells agents apart by the providers that projects allow, and knows which API key has started an agent.
+/// Format 5 tells agents apart by the providers that projects allow, knows which API key has started an agent, and
+/// keeps totals for fair shares.
 fn to_format_5(world: &mut World) {
     for project in Vec::from_iter(world.tenants.project_ids()) {
         for provider in Vec::from_iter(world.scheduler.fleet().allowed_providers(project)) {
@@ -35,6 +36,7 @@ fn to_format_5(world: &mut World) {
         }
     }
     served_keys::infer_starters(world);
+    world.scheduler.reset_claims(&world.jobs);
 }
 
 /// Adapts the unfinished jobs of tasks that format 1 or 2 has left. Decisions have to follow, so this is part of the

@@ -5,7 +5,7 @@
 //! advances that time by the work times `STRIDE`, divided by a weight: the project's own, 1 for a user, and 2 to the
 //! power of the priority for a job.
 
-use super::{FreeCapacity, Passed, Progress, Queue, QueueEntry, RequirementClass, STRIDE, Search};
+use super::{FreeCapacity, List, Passed, Progress, Queue, QueueEntry, RequirementClass, STRIDE, Search};
 use forge_event::JobId;
 
 impl Queue {
@@ -29,6 +29,20 @@ impl Queue {
         let of_project = self.first_of_project(&search, member.project);
         let of_owner = self.first_of_owner(&search, member.project, member.owner);
         [of_project, of_owner].map(|position| position.map(|position| position.job))
+    }
+
+    /// Returns the first waiting jobs of the same user and requirement class as `job`: up to `count` each of the jobs
+    /// with retries, the other started jobs, and the new jobs.
+    pub fn leading_siblings(&self, job: JobId, count: usize) -> impl Iterator<Item = JobId> {
+        let member = self.jobs.get(&job).expect("the job is admitted");
+        let lists = member.entries.first().into_iter().flat_map(|waiting| {
+            let (list, ..) = member.key(JobId(0), waiting);
+            Progress::ALL.map(|progress| List { progress, ..list })
+        });
+        let keys = lists.flat_map(move |list| {
+            self.listed(list, Default::default(), const { &FreeCapacity::UNLIMITED }).take(count)
+        });
+        keys.map(|(_, _, job, _)| *job)
     }
 
     /// Returns by how much work, in micro-credits, a job is ahead of a competitor at the level at which they compete.

@@ -364,7 +364,7 @@ impl Runner {
             time_left: command.options.get("stays").map(|time| DurationMs(milliseconds(time))),
             is_ephemeral: command.has("ephemeral"),
             features: if command.has("preempts") {
-                Some(["fake/1", "fake/5", "preempt"].into_iter().collect())
+                Some(["fake/1", "fake/5", "preempt", "verify"].into_iter().collect())
             } else if command.has("uses_gpu") {
                 Some(["fake/1", "fake/5", "gpu.used"].into_iter().collect())
             } else {

@@ -100,7 +100,9 @@ impl Simulation {
     /// Lets the machines act on the hub's decisions, and checks them.
     fn check_step(&mut self) {
         let Simulation { seed, after, unstoppable, ref owners, ref mut promised, ref mut run, .. } = *self;
-        let now = self.fleet.hub.world.at;
+        let world = &self.fleet.hub.world;
+        assert!(world.scheduler.has_current_claims(&world.jobs), "seed {seed}: the totals for fair shares are stale");
+        let now = world.at;
         self.fleet.receive(|fleet, event| match event {
             Event::ShardAssigned(e) => _ = promised.remove(&(e.agent, e.job)),
             Event::PreemptionOrdered(e) => {

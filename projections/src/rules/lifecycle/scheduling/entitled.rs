@@ -1,10 +1,10 @@
 //! Work that goes ahead of the queue while preemption is on. See [`preemption`](super::preemption) for the reasons.
 
 use super::serve::{serve_below_share, serve_one};
-use super::shares::{Amount, Backlog, Person, Shares, backlogs, is_contested};
+use super::shares::{Amount, Backlog, Backlogs, Shares};
 use crate::demand::Sharing;
 use crate::rules::base::decider::Decider;
-use crate::scheduler::Withheld;
+use crate::scheduler::{Person, Withheld};
 use crate::world::World;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -24,20 +24,20 @@ pub fn serve(d: &mut Decider<'_>, assign_checks: impl FnOnce(&mut Decider<'_>, &
     d.withheld.extend(clearing);
 
     let world = &*d.world;
-    if world.scheduler.preemptions().after.is_none() || !world.scheduler.fleet().any_ready() || !is_contested(world) {
+    let claims = world.scheduler.claims();
+    if !claims.is_contested() || !world.scheduler.fleet().any_ready() {
         return;
     }
-    let backlogs = backlogs(world);
-    if backlogs.is_empty() {
+    let backlogs = Backlogs::of(world, claims);
+    if backlogs.lines.is_empty() && backlogs.checks.is_empty() {
         return;
     }
     let mut shares = Shares::of(world, &backlogs);
     let short_work = short_work(&backlogs, &shares);
     // Spot checks come after retries in the queue. If they were not assigned here, a task that was preempted to make
     // room for a spot check would get its resources back.
-    let is_owed_a_check =
-        |it: &&Backlog<'_>| it.check.is_some() && shares.owed_count(it.person, it.demand.resources()) > 0;
-    let jobs_owed_a_check = BTreeSet::from_iter(backlogs.iter().filter(is_owed_a_check).map(|backlog| backlog.job));
+    let is_owed = |check: &&Backlog<'_>| shares.owed_count(check.person, check.demand.resources()) > 0;
+    let jobs_owed_a_check = BTreeSet::from_iter(backlogs.checks.iter().filter(is_owed).map(|check| check.job));
     if !jobs_owed_a_check.is_empty() {
         assign_checks(d, &jobs_owed_a_check);
     }
@@ -49,9 +49,11 @@ pub fn serve(d: &mut Decider<'_>, assign_checks: impl FnOnce(&mut Decider<'_>, &
 
 /// Returns the fair share of each user who has short shards waiting, which are the shards that are sent to agents
 /// without reserving resources.
-fn short_work(backlogs: &[Backlog<'_>], shares: &Shares) -> BTreeMap<Person, Amount> {
-    let short = backlogs.iter().filter(|backlog| backlog.demand.sharing == Sharing::Prefetched);
-    short.map(|backlog| (backlog.person, shares.share_of(backlog.person))).collect()
+fn short_work(backlogs: &Backlogs<'_>, shares: &Shares) -> BTreeMap<Person, Amount> {
+    let of_lines = backlogs.lines.iter().map(|(line, _)| (line.person, line.demand.sharing));
+    let of_checks = backlogs.checks.iter().map(|check| (check.person, check.demand.sharing));
+    let short = of_lines.chain(of_checks).filter(|(_, sharing)| *sharing == Sharing::Prefetched);
+    short.map(|(person, _)| (person, shares.share_of(person))).collect()
 }
 
 /// Returns the agents to keep free for short shards: those on which the users in `unmet` are running such shards, up to

@@ -26,13 +26,13 @@
 //! A victim may be larger than the task that it makes room for. Each batch works out again which further tasks will fit
 //! into what is left over, and looks for more victims only for the rest.
 
-use super::shares::{Amount, Backlog, Person, Shares, backlogs, is_contested};
+use super::shares::{Amount, Backlog, Backlogs, Shares};
 use super::{objections, revoke};
 use crate::rejection::{Admitted, Rejection, ensure};
 use crate::rules::base::candidates::candidates_for;
 use crate::rules::base::decider::Decider;
 use crate::rules::lifecycle::scheduling::assign::startable_count;
-use crate::scheduler::{Grant, PreemptionOrder};
+use crate::scheduler::{Grant, Person, PreemptionOrder};
 use crate::verification::SpotCheck;
 use crate::world::World;
 use alloc::borrow::Cow;
@@ -47,6 +47,9 @@ use forge_event::{
 /// Maximum number of searches for tasks to preempt in one event batch. Each search makes room on one agent, and has to
 /// examine all agents that could run the waiting task.
 const SEARCHES_MAX: usize = 16;
+/// Of one person's overdue jobs with the same demand, an event batch considers this many from the front of the queue,
+/// and this many of the latest. The latest have the most possible victims, so if they find none, the others would not.
+const OVERDUE_JOBS_MAX: usize = 16;
 /// How long a preempted task gets beyond its grace period to begin its final upload. After that, its lease expires.
 const STOPPING_TIME_MAX: DurationMs = DurationMs(600_000);
 
@@ -142,7 +145,7 @@ struct Planner<'w> {
 }
 
 impl<'w> Planner<'w> {
-    fn new(world: &'w World, backlogs: &[Backlog<'_>], verifiers: Verifiers) -> Planner<'w> {
+    fn new(world: &'w World, backlogs: &Backlogs<'w>, verifiers: Verifiers) -> Planner<'w> {
         let mut planner = Planner {
             world,
             verifiers,
@@ -157,7 +160,7 @@ impl<'w> Planner<'w> {
         for (agent, job, shard) in promises {
             let room = planner.rooms.entry(agent).or_insert_with(|| Room::of(world, agent));
             // The job may have ended or been paused since.
-            let Some(backlog) = backlogs.iter().find(|backlog| backlog.job == job) else { continue };
+            let Some(backlog) = backlogs.of_job(world, job) else { continue };
             let demand = world.scheduler.work(job).expect("the job has a backlog").demand(&world.jobs[job], shard);
             let needed = world.scheduler.fleet()[agent].needed_for(&demand);
             if room.fits(needed) {
@@ -320,13 +323,11 @@ fn may_stop(world: &World, grant: &Grant, lease: LeaseId) -> bool {
     let scheduler = &world.scheduler;
     let job = &world.jobs[lease.job];
     let work = scheduler.work(lease.job).expect("the job has an owner in the queue");
-    let is_check = work.history(lease.shard).reports.has_votes();
     // Only tasks are preempted, because shards of built-in kinds are short. A task that runs in its user's own folder
     // is exempt, because it must not run a second time.
     job.has_tasks()
         && job.in_place().is_none()
         && grant.role == Role::Work
-        && !is_check
         && work.race(lease.shard).is_none()
         && !grant.parked.contains(lease.shard)
         && scheduler.attempts().phase(lease) < Phase::Delivering
@@ -374,46 +375,71 @@ fn startable_shards(world: &World, backlog: &Backlog<'_>, count_max: u64) -> Vec
     shards.take_while(|shard| is_ready(*shard) && work.demand(job, *shard) == backlog.demand).collect()
 }
 
-/// Returns the time from which tasks may be preempted for a job: when it has waited for `after`, but not before
-/// preemption was turned on.
-///
-/// The wait is that of the job's shards that have had no attempt yet or, if it has none, that of its oldest retry or
-/// spot check.
-fn overdue_at(world: &World, backlog: &Backlog<'_>, after: DurationMs) -> Elapsed {
-    let work = world.scheduler.work(backlog.job).expect("the job has a backlog");
-    let waiting_since = match (backlog.check, work.next_shard().and_then(|shard| work.wait(shard))) {
-        (Some(check), _) => check.ready_at.expect("the check is waiting"),
-        (None, Some(retry)) if work.untouched().shard_count() == 0 => retry.ready_at.max(work.queued_since),
-        _ => work.queued_since,
-    };
+/// Returns the time from which tasks may be preempted for work that has waited since `waiting_since`: when it has
+/// waited for `after`, but not before preemption was turned on.
+fn overdue_at(world: &World, waiting_since: Elapsed, after: DurationMs) -> Elapsed {
     waiting_since.after(after).max(world.scheduler.preemptions().set_at)
+}
+
+/// Returns the first time at which work can have begun to wait without being overdue now.
+fn earliest_recent_wait(world: &World, after: DurationMs) -> Elapsed {
+    Elapsed((world.elapsed().0 + 1).saturating_sub(after.0))
+}
+
+/// Returns when the next job becomes overdue.
+fn next_overdue_at(world: &World, backlogs: &Backlogs<'_>, after: DurationMs) -> Option<Elapsed> {
+    let recent = earliest_recent_wait(world, after);
+    let of_lines = backlogs.lines.iter().filter_map(|(line, _)| backlogs.claims.first_wait_from(line, recent));
+    let of_checks = backlogs.checks.iter().map(|check| check.waiting_since).filter(|since| *since >= recent);
+    Some(of_lines.chain(of_checks).min()?.after(after))
+}
+
+/// Returns the overdue jobs for which to look for victims, in the order of the queue.
+fn overdue_jobs<'w>(planner: &Planner<'w>, backlogs: &Backlogs<'w>, after: DurationMs) -> Vec<Backlog<'w>> {
+    let world = planner.world;
+    let queue = world.scheduler.queue();
+    let recent = earliest_recent_wait(world, after);
+    // The jobs for which room is being made already must not hide the others.
+    let count_max = world.scheduler.search_limit(OVERDUE_JOBS_MAX) + planner.promised_counts.len();
+    let mut jobs = BTreeSet::from_iter(backlogs.checks.iter().map(|check| check.job));
+    for (line, _) in &backlogs.lines {
+        if planner.shares.owed_count(line.person, line.demand.resources()) == 0 {
+            continue;
+        }
+        let latest = Vec::from_iter(backlogs.claims.waiting_before(line, recent).take(count_max));
+        if let Some(job) = latest.first() {
+            let is_in_line = |job: &JobId| backlogs.claims.waiting(*job).is_some_and(|it| it.line == **line);
+            jobs.extend(queue.leading_siblings(*job, count_max).filter(is_in_line));
+        }
+        jobs.extend(latest);
+    }
+    let waiting = jobs.into_iter().filter_map(|job| backlogs.of_job(world, job));
+    let mut overdue = Vec::from_iter(waiting.filter(|backlog| backlog.waiting_since < recent));
+    overdue.sort_by_cached_key(|backlog| queue.position_of(backlog.job));
+    overdue
 }
 
 /// Orders running tasks to stop, to make room for users who are below their fair share and have waited too long. Call
 /// it after everything that fits has been assigned.
 pub fn preempt(d: &mut Decider<'_>, verifiers: Verifiers) {
     let world = &*d.world;
-    let Some(after) = world.scheduler.preemptions().after.filter(|_| is_contested(world)) else { return };
-    let backlogs = backlogs(world);
-    let mut overdue = Vec::new();
-    for backlog in &backlogs {
-        let due = overdue_at(world, backlog, after);
-        if due <= world.elapsed() {
-            overdue.push((backlog, due));
-        } else {
-            d.wake_at(world.clocks().date_of(due));
-        }
+    let claims = world.scheduler.claims();
+    let Some(after) = world.scheduler.preemptions().after.filter(|_| claims.is_contested()) else { return };
+    let backlogs = Backlogs::of(world, claims);
+    if let Some(due) = next_overdue_at(world, &backlogs, after) {
+        d.wake_at(world.clocks().date_of(due));
     }
-    if overdue.is_empty() || !world.cluster.accepts_work() {
+    if !world.cluster.accepts_work() {
         return;
     }
-    overdue.sort_by_cached_key(|(backlog, _)| world.scheduler.queue().position_of(backlog.job));
 
     let mut planner = Planner::new(world, &backlogs, verifiers);
+    let overdue = overdue_jobs(&planner, &backlogs, after);
     // A search that has failed would fail again for the same person's jobs with that demand, unless they have become
     // overdue later and so have more possible victims.
     let mut failed_searches = BTreeMap::new();
-    for (backlog, due) in overdue {
+    for backlog in &overdue {
+        let due = overdue_at(world, backlog.waiting_since, after);
         // Each spot check has its own verifiers, so its search says nothing about another.
         let key = (backlog.person, &backlog.demand, backlog.check.map(|_| backlog.job));
         if failed_searches.get(&key).is_none_or(|tried| due > *tried) && !planner.make_room(backlog, due) {
@@ -431,11 +457,14 @@ pub fn preempt(d: &mut Decider<'_>, verifiers: Verifiers) {
 
 /// Returns whether preemption would make room for a job's next shard, if it were on and the job had waited long enough.
 pub fn could_make_room(world: &World, job: JobId) -> bool {
-    let backlogs = backlogs(world);
-    let Some(backlog) = backlogs.iter().find(|backlog| backlog.job == job) else { return false };
+    let scheduler = &world.scheduler;
+    let after = scheduler.preemptions().after;
+    let claims = if after.is_some() { scheduler.claims().clone() } else { scheduler.count_claims(&world.jobs) };
+    let backlogs = Backlogs::of(world, &claims);
+    let Some(backlog) = backlogs.of_job(world, job) else { return false };
     let mut planner = Planner { searches_left: 1, ..Planner::new(world, &backlogs, |_, _| Vec::new()) };
-    let due = world.scheduler.preemptions().after.map(|after| overdue_at(world, backlog, after));
-    planner.make_room(backlog, due.unwrap_or(world.elapsed()));
+    let due = after.map_or(world.elapsed(), |after| overdue_at(world, backlog.waiting_since, after));
+    planner.make_room(&backlog, due);
     !planner.orders.is_empty()
 }
 

@@ -230,6 +230,10 @@ fn pass(d: &mut Decider<'_>, mut scope: Scope<'_>) -> bool {
             Scope::BelowShare(shares) => owed(d, shares, next),
             Scope::RetriesOnly | Scope::Everything => (Resources::NONE, u64::MAX),
         };
+        if count_max == 0 {
+            search.passed.add_owner(next);
+            continue;
+        }
         let offer = offer(d, search, (next.job, next.entry), count_max, |_| true);
         // Starting a Python worker is slow. So a job whose workers have just become idle on the chosen agent may take
         // it out of turn, within the limit that `affinity` sets. `next` then stays first in line. Such a job gets

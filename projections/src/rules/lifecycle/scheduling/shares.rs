@@ -19,23 +19,22 @@
 //!
 //! # Cost
 //!
-//! Shares are not stored. Computing them visits every agent, grant and unfinished job, so it happens only while
-//! preemption is on, and while several people have jobs.
+//! Shares are computed for each decision, from the running totals in [`Claims`]. That takes time in proportion to the
+//! number of people and of their distinct demands, however many jobs they have.
 
-use crate::demand::{Demand, Sharing};
+use crate::demand::Demand;
 use crate::rules::base::candidates::candidates_for;
 use crate::rules::base::jobs::startable_shards;
+use crate::scheduler::{Claims, Line, Person, ShardCounts, WaitingShards};
 use crate::verification::SpotCheck;
 use crate::world::World;
 use alloc::borrow::Cow;
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
-use forge_event::{AgentId, JobId, ProjectId, Resources, UserId};
+use forge_event::{AgentId, Elapsed, JobId, ProjectId, Resources, UserId};
 
 /// A quantity of resources of any kind. [`WHOLE`] is all that the fleet has of one kind.
 pub type Amount = u128;
-/// Someone who has jobs in a project.
-pub type Person = (ProjectId, UserId);
 
 const WHOLE: Amount = 1 << 80;
 
@@ -66,75 +65,81 @@ pub struct Backlog<'w> {
     /// What the next shard needs. The others are assumed to need the same.
     pub demand: Cow<'w, Demand>,
     pub count: u64,
+    pub waiting_since: Elapsed,
     /// If the job has no shard left to start, and waits for a spot check instead, the oldest such check.
     pub check: Option<&'w SpotCheck>,
 }
 
-/// Returns the backlog of each job that has one, and that a connected agent could run.
-pub fn backlogs(world: &World) -> Vec<Backlog<'_>> {
-    let mut is_runnable: BTreeMap<Cow<'_, Demand>, bool> = BTreeMap::new();
-    let mut backlogs = Vec::new();
-    for (id, work) in world.scheduler.all_work().filter(|(_, work)| !work.is_paused) {
-        let job = &world.jobs[id];
-        let Some(shard) = work.next_shard() else {
-            backlogs.extend(backlog_of_checks(world, id));
-            continue;
-        };
-        let demand = work.demand(job, shard);
-        // Retries count towards the project's quota already.
-        let untouched_count = work.untouched().shard_count().min(startable_shards(world, job.project()));
-        let count = (work.requeued_count() + untouched_count).min(job.concurrency_left().unwrap_or(u64::MAX));
-        let has_agent = || candidates_for(world, demand.clone()).next().is_some();
-        if count > 0 && *is_runnable.entry(demand.clone()).or_insert_with(has_agent) {
-            let person = world.scheduler.queue().person_of(id).expect("the job is admitted");
-            backlogs.push(Backlog { job: id, person, demand, count, check: None });
-        }
-    }
-    backlogs
+/// All work that waits for a connected agent that could run it.
+pub struct Backlogs<'w> {
+    pub claims: &'w Claims,
+    /// The lines of waiting jobs, each with the number of its shards that could start.
+    pub lines: Vec<(&'w Line, u64)>,
+    /// The jobs that have no shard left to start, and wait for a spot check.
+    pub checks: Vec<Backlog<'w>>,
 }
 
-/// Returns a job's oldest spot check that no agent is working on, as a backlog of one shard.
+impl<'w> Backlogs<'w> {
+    pub fn of(world: &'w World, claims: &'w Claims) -> Backlogs<'w> {
+        let mut is_runnable: BTreeMap<&Demand, bool> = BTreeMap::new();
+        let mut lines = Vec::new();
+        for (line, counts) in claims.lines() {
+            let count = count_within_quota(world, line, counts);
+            let has_agent = || candidates_for(world, Cow::Borrowed(&*line.demand)).next().is_some();
+            if count > 0 && *is_runnable.entry(&line.demand).or_insert_with(has_agent) {
+                lines.push((line, count));
+            }
+        }
+        let checks = world.verification.spot_checks().jobs().filter_map(|job| backlog_of_checks(world, job)).collect();
+        Backlogs { claims, lines, checks }
+    }
+
+    /// Returns the backlog of one job, if it has one.
+    pub fn of_job(&self, world: &'w World, job: JobId) -> Option<Backlog<'w>> {
+        let Some(WaitingShards { line, counts, since }) = self.claims.waiting(job) else {
+            return backlog_of_checks(world, job);
+        };
+        let count = count_within_quota(world, line, *counts);
+        let demand = Cow::Borrowed(&*line.demand);
+        let backlog = Backlog { job, person: line.person, demand, count, waiting_since: *since, check: None };
+        if count > 0 { Some(backlog) } else { None }
+    }
+}
+
+/// Returns how many waiting shards the project's quota of running shards lets start. Retries count towards it already.
+fn count_within_quota(world: &World, line: &Line, ShardCounts { retries, untouched }: ShardCounts) -> u64 {
+    let (project, _) = line.person;
+    retries + untouched.min(startable_shards(world, project))
+}
+
+/// Returns a job's oldest spot check that no agent is working on, as a backlog of one shard, if the job has no shard
+/// left to start.
 ///
 /// A job does not end before its checks, and those need an agent other than the one that has computed the result. If
 /// they were not owed a share too, a job could compute everything and then wait for as long as others' tasks run.
 fn backlog_of_checks(world: &World, id: JobId) -> Option<Backlog<'_>> {
-    let waiting = world.verification.spot_checks().of_job(id).filter(|(_, check)| check.ready_at.is_some());
-    let (shard, check) = waiting.min_by_key(|(_, check)| check.ready_at)?;
-    let demand = world.scheduler.work(id)?.demand(&world.jobs[id], shard);
+    let work = world.scheduler.work(id).filter(|work| !work.is_paused && work.next_shard().is_none())?;
+    let checks = world.verification.spot_checks().of_job(id);
+    let waiting = checks.filter_map(|(shard, check)| Some((check.ready_at?, shard, check)));
+    let (waiting_since, shard, check) = waiting.min_by_key(|(ready_at, ..)| *ready_at)?;
+    let demand = work.demand(&world.jobs[id], shard);
     let person = world.scheduler.queue().person_of(id)?;
-    Some(Backlog { job: id, person, demand, count: 1, check: Some(check) })
-}
-
-/// Returns whether one person could keep more than a fair share of the cluster for a long time. That is possible if
-/// several people have unfinished jobs, and at least one of those jobs has long tasks.
-pub fn is_contested(world: &World) -> bool {
-    let scheduler = &world.scheduler;
-    let mut people = scheduler.all_work().map(|(id, _)| scheduler.queue().person_of(id));
-    let first = people.next();
-    let has_long_tasks = |id: JobId| {
-        let job = &world.jobs[id];
-        job.has_tasks() && job.stages.iter().any(|stage| stage.demand.sharing != Sharing::Prefetched)
-    };
-    people.any(|person| Some(person) != first) && scheduler.all_work().any(|(id, _)| has_long_tasks(id))
+    Some(Backlog { job: id, person, demand, count: 1, waiting_since, check: Some(check) })
 }
 
 impl Shares {
     /// Computes the shares. A task that is being preempted no longer counts as held by its owner.
-    pub fn of(world: &World, backlogs: &[Backlog<'_>]) -> Shares {
+    pub fn of(world: &World, backlogs: &Backlogs<'_>) -> Shares {
         let scheduler = &world.scheduler;
-        let fleet = scheduler.fleet();
-        let capacity = world.agents.connected().fold(Resources::NONE, |sum, id| sum.plus(fleet[id].capacity));
+        let capacity = backlogs.claims.capacity();
         let mut shares = Shares { capacity, projects: BTreeMap::new(), people: BTreeMap::new() };
         let mut total = shares.usable_free_amount(world, backlogs);
-        for agent in world.agents.connected() {
-            for (grant, each, count) in scheduler.in_use(agent) {
-                let amount = shares.amount(each) * Amount::from(count);
-                total += amount;
-                // The leases of a finished job are about to be revoked, and belong to nobody.
-                if let Some(person) = scheduler.queue().person_of(grant.job) {
-                    shares.change(person, |account| account.held += amount);
-                    shares.add_wanted(person, amount);
-                }
+        for (owner, size, count) in backlogs.claims.running() {
+            let amount = shares.amount(size) * Amount::from(count);
+            total += amount;
+            if let Some(person) = owner {
+                shares.change(person, |account| account.held += amount);
+                shares.add_wanted(person, amount);
             }
         }
         for (lease, order) in scheduler.preemptions().orders() {
@@ -145,9 +150,11 @@ impl Shares {
                 shares.subtract_held(person, shares.amount(grant.reserved));
             }
         }
-        for backlog in backlogs {
-            let each = shares.amount(backlog.demand.resources());
-            shares.add_wanted(backlog.person, each.saturating_mul(backlog.count.into()));
+        for &(line, count) in &backlogs.lines {
+            shares.add_wanted(line.person, shares.amount(line.demand.resources()).saturating_mul(count.into()));
+        }
+        for check in &backlogs.checks {
+            shares.add_wanted(check.person, shares.amount(check.demand.resources()));
         }
 
         let weight_of = |project: &ProjectId| Amount::from(world.tenants[*project].weight);
@@ -160,21 +167,18 @@ impl Shares {
     }
 
     /// Returns how much of the connected agents' free capacity the waiting shards in `backlogs` could use right now.
-    fn usable_free_amount(&self, world: &World, backlogs: &[Backlog<'_>]) -> Amount {
+    fn usable_free_amount(&self, world: &World, backlogs: &Backlogs<'_>) -> Amount {
         let fleet = world.scheduler.fleet();
-        // A spot check waits only if nothing is free on the agents that may carry it out.
-        let of_shards = backlogs.iter().filter(|backlog| backlog.check.is_none());
-        let mut demands = Vec::from_iter(of_shards.map(|backlog| &*backlog.demand));
-        demands.sort_unstable();
-        demands.dedup();
-        let usable_on = |agent: AgentId| {
-            let amounts = demands.iter().map(|demand| match fleet[agent].idle_count_for(demand) {
-                count @ 1.. if fleet.meets(agent, demand) => self.amount(demand.resources()) * Amount::from(count),
-                _ => 0,
-            });
-            amounts.max().unwrap_or(0)
-        };
-        world.agents.connected().filter(|agent| fleet[*agent].free_leases() > 0).map(usable_on).sum()
+        let mut usable: BTreeMap<AgentId, Amount> = BTreeMap::new();
+        // Spot checks are left out, because one waits only if nothing is free on the agents that may carry it out.
+        for demand in BTreeSet::from_iter(backlogs.lines.iter().map(|(line, _)| &*line.demand)) {
+            for agent in fleet.with_free_resources_for(demand) {
+                let amount = self.amount(demand.resources()) * Amount::from(fleet[agent].idle_count_for(demand));
+                let largest = usable.entry(agent).or_default();
+                *largest = amount.max(*largest);
+            }
+        }
+        usable.values().sum()
     }
 
     /// Returns the largest fraction of any of the fleet's resources that one shard of this size takes.
