@@ -11,8 +11,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Maximum number of concurrent long polls and event streams.
 const WAITERS_MAX: usize = 8192;
-/// Maximum number of event streams reading history at once. Others wait. Each buffers up to 1 MB until its client reads
-/// it.
+/// Maximum number of event streams reading history at once. Others wait for their turn. Each buffers up to 1 MB.
 const HISTORY_READS_MAX: usize = 64;
 /// Maximum memory for the archives that are being downloaded. Each keeps its list of files until it has been sent.
 const ARCHIVE_BYTES_MAX: usize = 256 << 20;

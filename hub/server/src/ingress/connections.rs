@@ -31,6 +31,11 @@ use tower::Layer;
 const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout on authenticated connections: for the next request, or for the client to read the next response chunk.
 const AUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(120);
+/// An authenticated client that has taken this much more of its responses is still reading, however much is left.
+const PROGRESS_BYTES: usize = 16 << 10;
+/// The default for what the kernel buffers beyond the bytes in flight. It would otherwise take megabytes, and then
+/// nothing for minutes while a slow client reads those.
+const UNSENT_BYTES_MAX: u32 = 256 << 10;
 /// Connections accepted beyond the limit, to replace ones that are being evicted or to receive a 503.
 const SURPLUS_MAX: usize = 256;
 /// Unauthenticated connections are evicted before others only if there are more of them than the connection limit
@@ -68,8 +73,7 @@ pub struct Connection {
     /// Whether the connection is over the limit, in which case its requests get a 503.
     pub is_surplus: bool,
     is_authenticated: AtomicBool,
-    /// The value to set for the socket's `TCP_NOTSENT_LOWAT`, which limits the unsent bytes that the kernel buffers. 0
-    /// means the system's default.
+    /// The value to set for the socket's `TCP_NOTSENT_LOWAT`, which limits the unsent bytes that the kernel buffers.
     unsent_bytes_max: AtomicU32,
     close: CancellationToken,
     activity: Mutex<Activity>,
@@ -85,6 +89,8 @@ struct Activity {
     /// When each response chunk that the client has yet to read became ready, by sequence number.
     unsent: BTreeMap<u64, Instant>,
     next_part: u64,
+    /// When the client last took another `PROGRESS_BYTES`.
+    progress_at: Instant,
 }
 
 impl Connection {
@@ -97,9 +103,16 @@ impl Connection {
         self.is_authenticated.store(true, Ordering::Relaxed);
     }
 
-    /// Limits what the kernel buffers beyond the bytes that are in flight, which would otherwise be megabytes.
+    /// Changes what the kernel may buffer beyond the bytes that are in flight.
     pub fn limit_unsent(&self, bytes: u32) {
         self.unsent_bytes_max.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Restarts the wait for unread responses, unless the client is anonymous.
+    fn note_progress(&self) {
+        if self.is_authenticated.load(Ordering::Relaxed) {
+            self.activity().progress_at = Instant::now();
+        }
     }
 
     /// Returns how long the server has been waiting for the client, or `None` if the server is busy or the connection
@@ -116,7 +129,7 @@ impl Connection {
         let activity = self.activity();
         // An unread response counts even if the client keeps sending other requests.
         if let Some(since) = activity.unsent.values().next() {
-            return Some(*since);
+            return Some(activity.progress_at.max(*since));
         }
         if activity.busy_count == 0 { Some(activity.idle_since) } else { None }
     }
@@ -273,13 +286,14 @@ impl Connections {
             address,
             is_surplus,
             is_authenticated: AtomicBool::new(false),
-            unsent_bytes_max: AtomicU32::new(0),
+            unsent_bytes_max: AtomicU32::new(UNSENT_BYTES_MAX),
             close: CancellationToken::new(),
             activity: Mutex::new(Activity {
                 busy_count: 0,
                 idle_since: Instant::now(),
                 unsent: BTreeMap::new(),
                 next_part: 0,
+                progress_at: Instant::now(),
             }),
             all: self.clone(),
         });
@@ -378,7 +392,8 @@ impl<S> Accept<TcpStream, S> for Connections {
         ready(registered.map(|connection| {
             let service = Extension(connection.clone()).layer(service);
             let closed = Box::pin(connection.close.clone().cancelled_owned());
-            (Stream { tcp, ahead: ReadAhead::default(), closed, connection, unsent_bytes_max: 0 }, service)
+            let ahead = ReadAhead::default();
+            (Stream { tcp, ahead, closed, connection, unsent_bytes_max: 0, written_bytes: 0 }, service)
         }))
     }
 }
@@ -390,6 +405,8 @@ pub struct Stream {
     closed: Pin<Box<WaitForCancellationFutureOwned>>,
     /// The last [`Connection::limit_unsent`] that has been applied.
     unsent_bytes_max: u32,
+    /// What has been written since the last [`Connection::note_progress`].
+    written_bytes: usize,
     connection: Arc<Connection>,
 }
 
@@ -404,9 +421,18 @@ impl Stream {
     fn apply_unsent_limit(&mut self) {
         let wanted = self.connection.unsent_bytes_max.load(Ordering::Relaxed);
         if std::mem::replace(&mut self.unsent_bytes_max, wanted) != wanted {
-            // Ignore a failure. Without the option, concurrent downloads merely share the bandwidth less exactly.
+            // Ignore a failure. Without the option, the hub merely has a coarser view of how fast the client reads.
             #[cfg(target_os = "linux")]
             let _ = socket2::SockRef::from(&self.tcp).set_tcp_notsent_lowat(wanted);
+        }
+    }
+
+    fn count_written(&mut self, polled: &Poll<io::Result<usize>>) {
+        let Poll::Ready(Ok(bytes)) = polled else { return };
+        self.written_bytes += bytes;
+        if self.written_bytes >= PROGRESS_BYTES {
+            self.written_bytes = 0;
+            self.connection.note_progress();
         }
     }
 
@@ -445,6 +471,7 @@ impl AsyncWrite for Stream {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.apply_unsent_limit();
         let polled = Pin::new(&mut self.tcp).poll_write(context, bytes);
+        self.count_written(&polled);
         self.unless_closed(context, polled)
     }
 
@@ -455,6 +482,7 @@ impl AsyncWrite for Stream {
     ) -> Poll<io::Result<usize>> {
         self.apply_unsent_limit();
         let polled = Pin::new(&mut self.tcp).poll_write_vectored(context, parts);
+        self.count_written(&polled);
         self.unless_closed(context, polled)
     }
 

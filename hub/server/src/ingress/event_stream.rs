@@ -12,24 +12,28 @@ use forge_api::Problem;
 use forge_api::event::{EventData, LogEntry, WITHOUT_REPLAY, type_matches};
 use forge_api::explain::LastFailure;
 use forge_event::{Event, EventBatch, EventIndex, JobId, KeyId, LeaseId, ProjectId, ProviderId, ShardIndex, UserId};
-use forge_log::{CommittedBatch, ReadBatch, ReadError};
+use forge_log::CommittedBatch;
 use forge_projections::World;
 use forge_projections::export::{self, EventPlace, Exported};
 use forge_projections::job_of;
 use forge_spec::faults::nearest;
 use futures::StreamExt;
-use futures::stream::BoxStream;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::broadcast::{Receiver, error::RecvError};
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
 
 /// SSE reconnection delays: by default, and after a `bye` event.
 const RETRY: Duration = Duration::from_millis(2000);
 const RETRY_BYE: Duration = Duration::from_millis(250);
+
+/// A stream that is catching up reads history in turns, which end after this many events for the client, or this time.
+const TURN_FRAMES_MAX: usize = 512;
+const TURN_TIME_MAX: Duration = Duration::from_millis(100);
 
 /// Number of a job's most recent failures that are searched for a shard's last failure.
 const FAILURES_MAX: usize = 100;
@@ -246,15 +250,13 @@ pub struct EventStream {
     /// Every event up to this index has been sent or filtered out.
     cursor: EventIndex,
     until_terminal: bool,
-    /// While catching up: the batches left to read, and the index of their last event.
-    history: Option<(BoxStream<'static, Result<ReadBatch, ReadError>>, EventIndex)>,
-    /// The concurrency permits that are held while `history` is read.
-    reads: Option<Vec<OwnedSemaphorePermit>>,
+    /// While the stream is catching up, the last event that it has to read from history.
+    history_end: Option<EventIndex>,
     /// The project or provider that the API key belongs to, whose concurrency limits apply.
     project: Option<ProjectId>,
     user: Option<UserId>,
     live: Receiver<Arc<CommittedBatch>>,
-    ready: VecDeque<Frame>,
+    ready: Vec<Frame>,
     has_ended: bool,
     _permits: Vec<OwnedSemaphorePermit>,
 }
@@ -285,11 +287,10 @@ impl EventStream {
             expires_at: request.expires_at(),
             cursor: after,
             until_terminal,
-            history: None,
-            reads: None,
+            history_end: None,
             project,
             user: request.user,
-            ready: VecDeque::from([Frame::default().retry(RETRY).comment("forge")]),
+            ready: vec![Frame::default().retry(RETRY).comment("forge")],
             has_ended: false,
             _permits: permits,
         };
@@ -299,7 +300,7 @@ impl EventStream {
 
     /// Tells the client where the stream starts, so that it can resume there even if no event has arrived.
     pub fn announce_position(&mut self) {
-        self.ready.push_back(Frame::default().id(self.cursor.to_string()));
+        self.ready.push(Frame::default().id(self.cursor.to_string()));
     }
 
     /// Starts reading history from the cursor: initially, and whenever the client falls behind the live events.
@@ -313,8 +314,7 @@ impl EventStream {
         if revoked {
             self.say_bye();
         } else if self.cursor < end {
-            let batches = self.rest.history.read(self.cursor, self.filter.search());
-            self.history = Some((batches, end));
+            self.history_end = Some(end);
         } else if self.until_terminal && self.job_has_ended() {
             self.end();
         }
@@ -328,23 +328,33 @@ impl EventStream {
     }
 
     /// Converts the stream to server-sent events.
+    ///
+    /// A task of its own reads the log, so that a client cannot stop a read halfway, while that holds permits which
+    /// other clients need.
     pub fn frames(self) -> impl futures::Stream<Item = Result<Frame, Infallible>> + Send {
-        futures::stream::unfold(self, |mut stream| async move { stream.next().await.map(|frame| (Ok(frame), stream)) })
+        let (sender, mut receiver) = mpsc::channel(1);
+        let task = AbortOnDropHandle::new(tokio::spawn(self.run(sender)));
+        let groups = futures::stream::poll_fn(move |context| {
+            let _abort_with_the_stream = &task;
+            receiver.poll_recv(context)
+        });
+        groups.flat_map(futures::stream::iter).map(Ok)
     }
 
-    async fn next(&mut self) -> Option<Frame> {
-        loop {
-            if let Some(frame) = self.ready.pop_front() {
-                return Some(frame);
+    /// Sends groups of frames until the stream ends. The next group is read only once the client has begun the last.
+    async fn run(mut self, sender: mpsc::Sender<Vec<Frame>>) {
+        while let Ok(room) = sender.reserve().await {
+            while self.ready.is_empty() {
+                if self.has_ended {
+                    return;
+                }
+                self.step_or_end().await;
             }
-            if self.has_ended {
-                return None;
-            }
-            self.step_or_end().await;
+            room.send(std::mem::take(&mut self.ready));
         }
     }
 
-    /// Processes one batch, unless the node shuts down or stops following the log, or the caller's key expires first.
+    /// Takes one step, unless the node shuts down or stops following the log, or the caller's key expires first.
     async fn step_or_end(&mut self) {
         let shutdown = self.rest.shutdown.clone();
         let expired = tokio::time::sleep_until(self.expires_at);
@@ -358,29 +368,35 @@ impl EventStream {
         }
     }
 
-    /// Processes one batch: from history while the stream is catching up, and otherwise the next live one.
-    async fn step(&mut self) {
-        if let Some((history, end)) = &mut self.history {
-            if self.reads.is_none() {
-                self.reads = Some(self.rest.concurrency.acquire_history_read(self.project, self.user).await);
-            }
-            match history.next().await {
-                Some(Ok(read)) => self.queue_batch(&read.batch).await,
-                Some(Err(error)) => {
+    /// Reads some history, and then gives up the permits for that, so that a slow client holds none.
+    async fn take_turn_at_history(&mut self, end: EventIndex) {
+        let _permits = self.rest.concurrency.acquire_history_read(self.project, self.user).await;
+        let deadline = Instant::now() + TURN_TIME_MAX;
+        let mut batches = self.rest.history.read(self.cursor, self.filter.search());
+        while let Some(read) = batches.next().await {
+            match read {
+                Ok(read) => self.queue_batch(&read.batch).await,
+                Err(error) => {
                     tracing::warn!(%error, "closing event stream: failed to read history");
                     self.say_bye();
                 }
-                // The stream has caught up, so the next step switches to live batches.
-                None => {
-                    self.cursor = self.cursor.max(*end);
-                    self.history = None;
-                    self.reads = None;
-                    if self.until_terminal && self.job_has_ended() {
-                        self.end();
-                    }
-                }
             }
-            return;
+            if self.has_ended || self.ready.len() >= TURN_FRAMES_MAX || Instant::now() >= deadline {
+                return;
+            }
+        }
+        // The stream has caught up, so the next step switches to live batches.
+        self.cursor = self.cursor.max(end);
+        self.history_end = None;
+        if self.until_terminal && self.job_has_ended() {
+            self.end();
+        }
+    }
+
+    /// Reads from history while the stream is catching up, and otherwise processes the next live batch.
+    async fn step(&mut self) {
+        if let Some(end) = self.history_end {
+            return self.take_turn_at_history(end).await;
         }
         match self.live.recv().await {
             // The cursor has already passed this batch, for example while reading history.
@@ -411,14 +427,13 @@ impl EventStream {
 
     /// Closes the stream because its job has finished.
     fn end(&mut self) {
-        self.ready.push_back(Frame::default().event("end").data(format!("{{\"index\":{}}}", self.cursor)));
+        self.ready.push(Frame::default().event("end").data(format!("{{\"index\":{}}}", self.cursor)));
         self.has_ended = true;
     }
 
     /// Closes the stream early and invites the client to reconnect.
     fn say_bye(&mut self) {
-        self.ready
-            .push_back(Frame::default().event("bye").retry(RETRY_BYE).data(format!("{{\"index\":{}}}", self.cursor)));
+        self.ready.push(Frame::default().event("bye").retry(RETRY_BYE).data(format!("{{\"index\":{}}}", self.cursor)));
         self.has_ended = true;
     }
 }

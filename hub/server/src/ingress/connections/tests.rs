@@ -4,6 +4,8 @@ use super::*;
 use crate::ingress::LimitsConfig;
 use futures::StreamExt;
 use std::net::Ipv4Addr;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpListener;
 
 #[tokio::test]
 async fn unread_response_counts_as_waiting_despite_other_requests() {
@@ -20,6 +22,28 @@ async fn unread_response_counts_as_waiting_despite_other_requests() {
     assert!(is_late(), "another request is being handled");
     drop(part);
     assert_eq!(connection.waiting_time(later), None, "the response was sent, and the server is busy");
+}
+
+#[tokio::test]
+async fn client_that_keeps_reading_a_large_chunk_is_not_kept_waiting_for() {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("listen");
+    let _client = TcpStream::connect(listener.local_addr().expect("an address")).await.expect("connect");
+    let (tcp, _) = listener.accept().await.expect("accept");
+    let connections = Connections::new(RestLimits::of(&LimitsConfig::default(), 100));
+    let (mut stream, _) = connections.accept(tcp, ()).await.expect("below the limit");
+    let connection = stream.connection.clone();
+    let _unsent = Part::track(Bytes::from_static(b"a large chunk"), &connection);
+    let ready_at = connection.waiting_since();
+
+    stream.write_all(&[0; PROGRESS_BYTES]).await.expect("write");
+    assert_eq!(connection.waiting_since(), ready_at, "an anonymous client gains no time");
+    connection.set_authenticated();
+    stream.write_all(&[0; PROGRESS_BYTES - 1]).await.expect("write");
+    assert_eq!(connection.waiting_since(), ready_at, "a few bytes gain no time");
+    stream.write_all(&[0]).await.expect("write");
+    assert!(connection.waiting_since() > ready_at);
+    #[cfg(target_os = "linux")]
+    assert_eq!(socket2::SockRef::from(&stream.tcp).tcp_notsent_lowat().expect("the option"), UNSENT_BYTES_MAX);
 }
 
 #[tokio::test(start_paused = true)]
