@@ -4,6 +4,7 @@
 //! and event types that it mentions are stored in the local database ([`Kv`]). Segments that have not been indexed yet
 //! are always read.
 
+use super::shard_places::RecentPlaces;
 use crate::handle::Hub;
 use crate::storage::earlier;
 use crate::storage::kv::Kv;
@@ -105,12 +106,13 @@ pub struct History {
     kv: Option<Arc<Kv>>,
     /// What projects had spent before the cluster's format kept daily totals.
     early_spending: Arc<OnceCell<Books>>,
+    pub(super) places: RecentPlaces,
 }
 
 impl History {
     /// Returns a reader of the log that uses the segment index in `kv`, if there is one.
     pub fn new(hub: Hub, kv: Option<Arc<Kv>>) -> History {
-        History { hub, kv, early_spending: Arc::default() }
+        History { hub, kv, early_spending: Arc::default(), places: RecentPlaces::default() }
     }
 
     /// Returns what projects have spent up to the event `last`, after which the state has daily totals. The first call

@@ -24,6 +24,7 @@ pub mod job_list;
 pub mod job_search;
 pub mod paging;
 pub mod receipt;
+mod shard_places;
 pub mod shards;
 mod snapshot;
 pub mod tasks;

@@ -4,17 +4,19 @@
 use super::Lease;
 use crate::records::FoundJob;
 use crate::records::history::{History, IndexKey, Search, history_problem};
+use crate::records::shard_places::{BUCKET_SHARDS, concerned_shards};
 use crate::requester::Requester;
 use forge_api::Problem;
 use forge_api::attempt::Attempt;
 use forge_event::{
-    AttemptNumber, Event, EventIndex, JobId, RequeueReason, ResultReceived, ResultRejection, RevokeReason, Run, Runs,
-    ShardAssigned, ShardId, ShardIndex, ShardRequeued, Timestamp,
+    AttemptNumber, Event, EventBatch, EventIndex, JobId, RequeueReason, ResultReceived, ResultRejection, RevokeReason,
+    Run, Runs, ShardAssigned, ShardId, ShardIndex, ShardRequeued, Timestamp,
 };
 use forge_projections::jobs::AttemptStart;
 use forge_projections::verification::Trust;
 use futures::StreamExt;
 use std::collections::BTreeMap;
+use std::ops::{ControlFlow, RangeInclusive};
 
 /// Maximum number of events scanned per request. For longer jobs, the oldest attempts are omitted.
 const EVENTS_MAX: u64 = 4_000_000;
@@ -45,24 +47,52 @@ pub async fn read(
         is_complete: from == job.0,
     };
     let _permit = requester.budget.admit_scan(Some(record.project()), requester.user).await;
-    let mut batches = log.read(EventIndex(from - 1), Search::default().and([IndexKey::Job(job)]));
+    let mut places = log.places.take(job, from);
+    for range in places.of(shards) {
+        let range = from.max(*range.start())..=end.min(*range.end());
+        scan(log, job, range, |batch| {
+            history.apply_batch(batch);
+            ControlFlow::Continue(())
+        })
+        .await?;
+    }
+    let is_settled = |history: &AttemptHistory, next: u64| {
+        ended.is_some_and(|ended| ended.0 < next) && history.leases.values().all(|lease| lease.ended_at.is_some())
+    };
+    if !is_settled(&history, places.next) {
+        scan(log, job, places.next..=end, |batch| {
+            history.apply_batch(batch);
+            places.add(batch);
+            if is_settled(&history, places.next) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        })
+        .await?;
+    }
+    if record.shard_count > BUCKET_SHARDS.into() {
+        log.places.keep(places);
+    }
+    Ok(history)
+}
+
+/// Calls `visit` for the batches that have any of these events, apart from segments that do not mention the job.
+async fn scan(
+    log: &History,
+    job: JobId,
+    events: RangeInclusive<u64>,
+    mut visit: impl FnMut(&EventBatch) -> ControlFlow<()>,
+) -> Result<(), Problem> {
+    if events.is_empty() {
+        return Ok(());
+    }
+    let mut batches = log.read(EventIndex(events.start() - 1), Search::default().and([IndexKey::Job(job)]));
     while let Some(read) = batches.next().await {
         let batch = read.map_err(|error| history_problem(&error))?.batch;
-        if batch.first().0 > end {
-            break;
-        }
-        for (index, event) in batch.events() {
-            history.apply(index, batch.at, event);
-        }
-        if ended.is_some_and(|ended| ended <= batch.last())
-            && history.leases.values().all(|lease| lease.ended_at.is_some())
-        {
+        if batch.first().0 > *events.end() || visit(&batch).is_break() || batch.last().0 >= *events.end() {
             break;
         }
         // Avoid starving other requests on this thread.
         tokio::task::yield_now().await;
     }
-    Ok(history)
+    Ok(())
 }
 
 /// Returns the index to start from so that at most [`EVENTS_MAX`] events up to `end` are scanned.
@@ -113,11 +143,16 @@ impl AttemptHistory {
         attempts.collect()
     }
 
-    /// Applies the next event of the log. Events of other jobs are ignored.
-    fn apply(&mut self, index: EventIndex, at: Timestamp, event: &Event) {
-        if forge_projections::job_of(index, event) != Some(self.job) {
-            return;
+    /// Applies the next batch of the log. Events of other jobs are ignored.
+    fn apply_batch(&mut self, batch: &EventBatch) {
+        for (index, event) in batch.events() {
+            if forge_projections::job_of(index, event) == Some(self.job) && !concerned_shards(event).is_empty() {
+                self.apply(index, batch.at, event);
+            }
         }
+    }
+
+    fn apply(&mut self, index: EventIndex, at: Timestamp, event: &Event) {
         match event {
             Event::StagePlanned(e) => self.stages.push((e.shards, at)),
             // The shards of the first stage wait for agents only once the job has been admitted.
