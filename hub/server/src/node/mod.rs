@@ -386,6 +386,7 @@ fn spawn_maintenance(services: &Services, dir: &Path, stop: &CancellationToken, 
     tasks.spawn(run_until(stop.clone(), activity::report(hub.clone(), metrics.clone(), services.activity.clone())));
     tasks.spawn(run_until(stop.clone(), prune::run(hub.clone(), services.past.clone())));
     tasks.spawn(run_until(stop.clone(), admin_key::serve(hub.clone(), dir.to_owned())));
+    tasks.spawn(run_until(stop.clone(), past::trail_committed_state(services.past.clone())));
     tasks.spawn(run_until(stop.clone(), past::evict_when_idle(services.past.clone())));
 }
 

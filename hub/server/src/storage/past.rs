@@ -1,8 +1,8 @@
 //! Point-in-time states, for queries about the past.
 //!
 //! A past state is rebuilt by replaying the log from the nearest earlier state, either a snapshot on disk or a
-//! checkpoint in memory. Nothing is cached until the first query. Replays leave checkpoints behind to speed up later
-//! queries, and those share whatever memory did not change between them.
+//! checkpoint in memory. Most queries are about the recent past, so two recent states are always kept. Replays leave
+//! checkpoints behind to speed up later queries. All of these share whatever memory did not change between them.
 
 use crate::blocking::{block_on, spawn_thread};
 use crate::budget::{Budget, Class, Lane};
@@ -33,6 +33,8 @@ const CHECKPOINT_EVENTS: u64 = if cfg!(test) { 8 } else { 8_192 };
 /// When `PastStates::complete` has replayed the log up to one event, it continues the same replay to the next requested
 /// event if that is at most this many events away.
 const NEAR_EVENTS: u64 = 256;
+/// Number of copies of the committed state that are kept without any query, one every `CHECKPOINT_EVENTS`.
+const TRAILING_MAX: usize = 2;
 const CHECKPOINTS_MAX: usize = 256;
 /// Estimated memory that a cached state does not share with the one before it, apart from its accumulators. Measured
 /// with 8,192 events of small jobs between them.
@@ -142,13 +144,21 @@ struct Cache {
     checkpoints: BTreeMap<u64, Cached>,
     /// The results of recent queries, most recently used last.
     recent: VecDeque<(Moment, Cached)>,
+    /// Copies of the committed state, newest first. They share most of their memory with it, and are never evicted.
+    trailing: VecDeque<Cached>,
     bytes_max: u64,
     last_used: Instant,
 }
 
 impl Cache {
     fn new(bytes_max: u64) -> Cache {
-        Cache { checkpoints: BTreeMap::new(), recent: VecDeque::new(), bytes_max, last_used: Instant::now() }
+        Cache {
+            checkpoints: BTreeMap::new(),
+            recent: VecDeque::new(),
+            trailing: VecDeque::new(),
+            bytes_max,
+            last_used: Instant::now(),
+        }
     }
 
     fn states(&self) -> impl Iterator<Item = &Cached> {
@@ -168,7 +178,7 @@ impl Cache {
 
     /// Returns the latest cached state at or before `moment`.
     fn nearest(&self, moment: Moment) -> Option<Cached> {
-        let earlier = self.states().filter(|cached| moment.is_at_or_after(&cached.world));
+        let earlier = self.states().chain(&self.trailing).filter(|cached| moment.is_at_or_after(&cached.world));
         earlier.max_by_key(|cached| cached.world.head.events).cloned()
     }
 
@@ -469,6 +479,27 @@ async fn event_before(hub: &Hub, time: Timestamp) -> EventIndex {
     from.checked_sub(1).map_or(EventIndex(0), |last| segments[last].first())
 }
 
+/// Keeps copies of the committed state as it advances, so that a query about the recent past replays only a few events,
+/// however long the history is.
+pub async fn trail_committed_state(past: Arc<PastStates>) {
+    let mut applied = past.hub.applied();
+    loop {
+        let world = Arc::new(past.hub.read(World::clone));
+        let due = EventIndex(world.head.events + CHECKPOINT_EVENTS);
+        let newest = Cached::new(world, Origin::default());
+        let oldest = {
+            let mut cache = past.cache();
+            cache.trailing.push_front(newest);
+            if cache.trailing.len() > TRAILING_MAX { cache.trailing.pop_back() } else { None }
+        };
+        // Freeing a state takes a while, so it happens outside the lock.
+        drop(oldest);
+        if applied.wait_for(|index| *index >= due).await.is_err() {
+            return;
+        }
+    }
+}
+
 /// Clears the cache whenever it has gone unused for a while. Never returns.
 pub async fn evict_when_idle(past: Arc<PastStates>) {
     loop {
@@ -522,6 +553,15 @@ mod tests {
         assert_eq!((cache.states().count(), cache.bytes()), (6, 10 * STATE_BYTES));
         cache.add_checkpoint(world(102), origin);
         assert_eq!(cache.states().count(), 6);
+    }
+
+    #[test]
+    fn recent_past_starts_from_a_trailing_state_even_without_memory() {
+        let mut cache = Cache::new(0);
+        cache.trailing.extend([900, 800].map(|events| Cached::new(Arc::new(world(events)), Origin::default())));
+        cache.add_checkpoint(world(100), Origin::default());
+        let nearest = |index| cache.nearest(Moment::Event(EventIndex(index))).map(|cached| cached.world.head.events);
+        assert_eq!([950, 850, 750].map(nearest), [Some(900), Some(800), Some(100)]);
     }
 
     #[test]
