@@ -251,3 +251,17 @@ def test_failure_names_the_variable_that_the_call_lacked(hub: Client, monkeypatc
         with pytest.raises(KeyError) as raised:
             hub.submit(lambda name: os.environ[name], name).result()
         assert ("hub.options(env=" in raised.value.__notes__[-1]) == is_named
+
+
+@pytest.mark.parametrize("count", [10**10, 10**30])
+def test_map_beyond_the_limit_is_refused_before_any_item_is_read(hub: Client, count: int) -> None:
+    class Unread:
+        def __len__(self) -> int:
+            return 10**8
+
+        def __iter__(self) -> Any:
+            raise AssertionError("the items were read")
+
+    with pytest.raises(InvalidRequestError, match="limited to 10,000,000 items"):
+        hub.map(pow, range(count), Unread())
+    assert hub.map(pow, range(count), [3, 3, 3]) == [0, 1, 8], "the shortest argument counts"

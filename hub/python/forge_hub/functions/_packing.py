@@ -9,9 +9,10 @@ from __future__ import annotations
 import dataclasses
 import functools
 import itertools
+import sys
 import types
 import weakref
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence, Sized
 from typing import Any
 
 from ..errors import InvalidRequestError
@@ -136,6 +137,8 @@ class Packer:
 
     def pack_map(self, function: Any, iterables: Sequence[Iterable[Any]]) -> list[Item]:
         """Pack a call for each tuple of arguments from `iterables`, which are consumed one item at a time."""
+        if all(isinstance(values, Sized) for values in iterables):
+            _check_item_count(min(map(_length, iterables), default=0))
         self.spool = Spool(is_static=_STATIC_ITERABLES.issuperset(map(type, iterables)))
         # The function is pickled once, unless it is pickled by value and a generator could change it between calls.
         if has_global_name(function) or types.GeneratorType not in map(type, iterables):
@@ -145,10 +148,21 @@ class Packer:
             items: list[Item] = list(calls)
         else:
             items = [self.pack(function, args, {}, f"item {number}") for number, args in enumerate(calls)]
-        if len(items) > ITEMS_MAX:
-            fix = "do more work in each call, or use an executor's `map` with `buffersize=`"
-            raise InvalidRequestError(f"a map is limited to {ITEMS_MAX:,} items", "too_many_items", [fix])
+        _check_item_count(len(items))
         return items
+
+
+def _length(values: Any) -> int:
+    try:
+        return len(values)
+    except OverflowError:  # A range can be longer than `len` can say.
+        return sys.maxsize
+
+
+def _check_item_count(count: int) -> None:
+    if count > ITEMS_MAX:
+        fix = "do more work in each call, or use an executor's `map` with `buffersize=`"
+        raise InvalidRequestError(f"a map is limited to {ITEMS_MAX:,} items", "too_many_items", [fix])
 
 
 def _likely_shared(values: list[Any]) -> list[Any]:
