@@ -6,81 +6,37 @@
 [1, 2]
 """
 
-from . import _client
-from ._client import Client
-from ._local import LocalClient, local
-from ._runner import Runner
-from .errors import (
-    AuthenticationError,
-    CallError,
-    ConflictError,
-    ForgeError,
-    ForgeWarning,
-    InvalidRequestError,
-    JobCancelledError,
-    JobError,
-    JobFailedError,
-    JobRecalledError,
-    NotFoundError,
-    UnavailableError,
-    UnpicklableError,
-    WorkerError,
-)
+import importlib
+
 from .executors import _joblib_hook
-from .executors._executor import Executor
-from .executors._pool import AsyncResult, Pool
-from .functions._pickling import Ref
-from .functions._values import PythonJob
-from .functions.state import _imports
-from .jobs._filters import JobFilters
-from .jobs._group import Group
-from .jobs._job import Job
-from .jobs._options import CallOptions, JobOptions, TaskOptions
-from .jobs._run import CommandJob
-from .jobs._tasks import Task, TaskJob, TaskTable
-from .kinds._methods import Kinds
-from .kinds._results import Estimate, Histogram, Losses, Video
+from .functions.state import _observer
 
-__all__ = [
-    "AsyncResult",
-    "AuthenticationError",
-    "CallError",
-    "CallOptions",
-    "Client",
-    "CommandJob",
-    "ConflictError",
-    "Estimate",
-    "Executor",
-    "ForgeError",
-    "ForgeWarning",
-    "Group",
-    "Histogram",
-    "InvalidRequestError",
-    "Job",
-    "JobCancelledError",
-    "JobError",
-    "JobFailedError",
-    "JobFilters",
-    "JobOptions",
-    "JobRecalledError",
-    "Kinds",
-    "LocalClient",
-    "Losses",
-    "NotFoundError",
-    "Pool",
-    "PythonJob",
-    "Ref",
-    "Runner",
-    "Task",
-    "TaskJob",
-    "TaskOptions",
-    "TaskTable",
-    "UnavailableError",
-    "UnpicklableError",
-    "Video",
-    "WorkerError",
-    "local",
-]
+# Type checkers recognise this name, so the slow import of `typing` is not needed.
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from ._public import *  # noqa: F403
+    from ._public import __all__ as __all__
+else:
 
-_imports.observe()
-_joblib_hook.install(_client.joblib_backend)
+    def __getattr__(name: str) -> object:
+        """Load the package at the first use of one of its names, so that a mere import costs almost nothing."""
+        if name == "errors":
+            return importlib.import_module(".errors", __name__)
+        # Tools probe every module for special names, and `from . import _x` asks here before it loads a submodule.
+        if name == "__all__" or not name.startswith("_"):
+            public = importlib.import_module("._public", __name__)
+            globals().update({each: getattr(public, each) for each in public.__all__}, __all__=public.__all__)
+            if name in globals():
+                return globals()[name]
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+    def __dir__() -> list[str]:
+        return sorted({*__getattr__("__all__"), *globals()})
+
+
+def _joblib_backend(*arguments: object, **options: object) -> object:
+    return importlib.import_module("._client", __name__).joblib_backend(*arguments, **options)
+
+
+_observer.observe()
+_joblib_hook.install(_joblib_backend)

@@ -10,12 +10,15 @@ import types
 from typing import Any
 
 from ..errors import warn
-from .state import _code
+from .state import _code, _user_code
 
 #: Maximum number of generators that are remembered, to notice a second call with the same one.
 REMEMBERED_MAX = 256
 #: The generators that the most recent calls got a copy of.
 _sent: collections.deque[Any] = collections.deque(maxlen=REMEMBERED_MAX)
+
+#: The types of objects, other than the user's own, that are searched for a generator.
+_HOLDERS = (list, tuple, dict, types.CellType, functools.partial)
 
 #: The modules whose functions are methods of a global generator, by the package of the generator's class.
 _GLOBAL = {"random": "random", "numpy": "numpy.random"}
@@ -53,7 +56,7 @@ def _held_by(values: list[Any]) -> list[Any]:
         kind = type(value)
         if kind is types.FunctionType:
             pending += [value.__closure__, value.__defaults__, value.__kwdefaults__]
-        elif kind in (list, tuple, dict, types.CellType, functools.partial) or _code.is_user_module(kind.__module__):
+        elif kind in _HOLDERS or _user_code.is_user_module(kind.__module__):
             pending += gc.get_referents(value)
     return list(found.values())
 

@@ -30,7 +30,7 @@ from ..project._environment import RecordingPickler
 from ..project._roots import in_main_project
 from . import _generators, _memmaps, _remote, _replica
 from ._core import python_core_of
-from .state import _code, _imports
+from .state import _code, _imports, _user_code
 
 T = TypeVar("T")
 
@@ -182,7 +182,7 @@ class Pickler(RecordingPickler):
         if self._has_random_generator:
             # Only a random generator that the user's objects or functions hold is worth a warning.
             user_objects = [
-                each for _, each in self.memo.copy().values() if _code.is_user_module(type(each).__module__)
+                each for _, each in self.memo.copy().values() if _user_code.is_user_module(type(each).__module__)
             ]
             _generators.warn_of_copies([*user_objects, *self._generator_holders, value], what, self.is_for_one_call)
         return packed
@@ -258,7 +258,7 @@ class Pickler(RecordingPickler):
     def _reduce_code(self, obj: Any) -> Any:
         """Reduce functions, classes and their parts, and leave everything else to cloudpickle."""
         kind = type(obj)
-        if kind is NewType and obj.__module__ == _code.SCRIPT:
+        if kind is NewType and obj.__module__ == _user_code.SCRIPT:
             return NewType, (obj.__name__, obj.__supertype__)
         if kind is functools.cached_property:
             # Before Python 3.12, a `cached_property` holds an unpicklable lock.
@@ -271,7 +271,7 @@ class Pickler(RecordingPickler):
                 self.uses.classes[obj] = None
                 return self.reduce_user_code(obj)
         elif kind is types.FunctionType or kind is _code.CachedFunction:
-            if _code.is_user_module(obj.__module__) or (kind is types.FunctionType and _code.user_module_of(obj)):
+            if _user_code.is_user_module(obj.__module__) or (kind is types.FunctionType and _code.user_module_of(obj)):
                 return self.reduce_user_code(obj)
             if kind is _code.CachedFunction and not _code.has_global_name(obj):
                 return self.reduce_copy(obj)
@@ -286,7 +286,7 @@ class Pickler(RecordingPickler):
     def reduce_user_code(self, obj: Any) -> Any:
         """Reduce one of the user's functions or classes: to its name if a worker can import it, or else to a copy."""
         if not isinstance(obj, type):
-            if obj.__module__ == _code.SCRIPT or not _code.has_global_name(obj):
+            if obj.__module__ == _user_code.SCRIPT or not _code.has_global_name(obj):
                 return self.reduce_copy(obj)
             self.imported.add(obj.__module__)
         return super().reducer_override(obj)
@@ -298,7 +298,7 @@ class Pickler(RecordingPickler):
         if _code.is_single_dispatch(function):
             return _replica.make_single_dispatch, (dict(function.registry),)
         module = _code.user_module_of(function)
-        if module and module != _code.SCRIPT and _code.needs_its_module(function):
+        if module and module != _user_code.SCRIPT and _code.needs_its_module(function):
             return self.reduce_bound(function, module)
         self._record_needs(function, module=None)
         return self._reduce_with_globals(function)
@@ -332,7 +332,7 @@ class Pickler(RecordingPickler):
         """
         self.record_imports(function)
         self.uses.imports_dynamically |= _code.imports_dynamically(function.__code__)
-        if module == _code.SCRIPT:
+        if module == _user_code.SCRIPT:
             read, assigned = _code.globals_in(function.__code__)
             self.uses.globals |= dict.fromkeys(sorted(read | assigned))
             self.uses.assigned |= assigned

@@ -23,7 +23,7 @@ import cloudpickle.cloudpickle as cloudpickle
 from ..files._spool import SHARED_BYTES_MIN
 from . import _remote
 from ._pickling import sent_classes
-from .state import _code
+from .state import _user_code
 
 if TYPE_CHECKING:
     from ._core import PythonCore
@@ -115,9 +115,9 @@ def _look_up_class(looked_up: set[type], undefined: set[str], make: Callable[...
         _metaclass, name, _bases, attributes, tracking_id, _ = arguments
         module = attributes.get("__module__")
         members = {}
-    script_class = vars(sys.modules[_code.SCRIPT]).get(name)
+    script_class = vars(sys.modules[_user_code.SCRIPT]).get(name)
     is_sent = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(tracking_id) in sent_classes
-    if is_sent or module != _code.SCRIPT:
+    if is_sent or module != _user_code.SCRIPT:
         # For a class that this process has sent, `make` returns the original.
         return make(*arguments)
     if not isinstance(script_class, type) or script_class.__module__ != module:

@@ -20,6 +20,8 @@ from urllib.request import url2pathname
 
 from packaging.requirements import InvalidRequirement, Requirement
 
+from ._origins import import_times, is_installed
+
 #: Maximum size of a pure Python distribution that is uploaded on the mere suspicion that no index has its wheel.
 SUSPECTED_BYTES_MAX = 2 << 20
 
@@ -28,20 +30,6 @@ _AGENT_PLATFORM = {"os_name": "posix", "platform_system": "Linux", "sys_platform
 _EXTRA = re.compile(r""";.*extra *== *['"]([^'"]+)""")
 #: Extras that include tools for a package's own developers.
 DEVELOPMENT_EXTRA = re.compile(r"all$|bench|build|complete$|dev|doc|example|full$|lint|maint|test|typ")
-
-#: When each top-level module was last imported. For those that precede `forge_hub`, this is an upper bound.
-_import_times = {name: time.time() for name in list(sys.modules) if "." not in name}
-
-
-def note_import(name: str) -> None:
-    """Record that a module is about to be imported or reloaded."""
-    if "." not in name:
-        _import_times[name] = time.time()
-
-
-def is_installed(path: str) -> bool:
-    """Return whether a path lies where installers put packages."""
-    return not {"site-packages", "dist-packages"}.isdisjoint(path.replace(os.sep, "/").split("/"))
 
 
 def _normalize(name: str) -> str:
@@ -135,7 +123,7 @@ class Distribution:
         # A namespace package has no file, and other distributions share it.
         loaded = [name for name in self.modules if inspect.getattr_static(sys.modules.get(name), "__file__", None)]
         installed_at = self._path.stat().st_mtime
-        return any(_import_times.get(name, math.inf) < installed_at <= time.time() for name in loaded)
+        return any(import_times.get(name, math.inf) < installed_at <= time.time() for name in loaded)
 
     def _may_lack_wheel(self, is_conda: bool) -> bool:
         """Return whether it is pure Python and may have been built from source. A wrong yes only costs an upload."""

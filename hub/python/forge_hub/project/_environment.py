@@ -27,10 +27,10 @@ from ..files._folder import is_listable
 from ..files._private import GIT_IGNORE_FILE, IGNORE_FILE, SUSPICIOUS, InputFilter
 from . import _disk, _roots, _tree
 from ._disk import File, Watch
-from ._distributions import Distribution, applicable, installed, is_installed, name_of
+from ._distributions import Distribution, applicable, installed, name_of
 from ._imports import imports_within
 from ._layout import SITE_PACKAGES, Environment, mirrored
-from ._roots import is_local
+from ._origins import is_installed, is_local
 
 #: Limits for all modules that are shipped for a call.
 FILES_MAX = 10_000

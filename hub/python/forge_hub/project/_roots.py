@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import os
 import re
@@ -13,7 +12,8 @@ from typing import Any
 
 from ..errors import InvalidRequestError
 from ._disk import Watch
-from ._distributions import DEVELOPMENT_EXTRA, installed, is_installed, name_of
+from ._distributions import DEVELOPMENT_EXTRA, installed, name_of
+from ._origins import is_local
 
 if sys.version_info >= (3, 11):
     import tomllib
@@ -22,13 +22,7 @@ else:
 
 #: The files that mark a root, strongest first. Folders such as `docs` often have requirements of their own.
 _MARKERS = (("pyproject.toml", "setup.py", ".git"), ("requirements.txt",))
-_STANDARD_LIBRARY = (os.path.dirname(contextlib.__file__) + os.sep, os.path.join(sys.base_exec_prefix, "DLLs", ""))
 _INCLUDE = re.compile(r"(?:-r|--requirement)[ =]*(.+)")
-
-
-def is_local(path: str) -> bool:
-    """Return whether a module's file is the user's own."""
-    return not (is_installed(path) or path.startswith(_STANDARD_LIBRARY) or "/lib-dynload/" in path)
 
 
 def _main_file() -> str | None:

@@ -24,7 +24,7 @@ from .._calls import Caller, Sender, name_of, with_argument_jobs
 from .._core import PythonCore, python_core_of
 from .._shipping import Item
 from .._values import PythonJob
-from ..state import _code, _imports
+from ..state import _code, _imports, _user_code
 from ._current import UNDEFINED, CurrentCode, find, is_joblib_batch, replace_function, stored_functions
 from ._stored import Call, StoredJob, StoredSpec
 
@@ -101,7 +101,7 @@ class _Retry:
 
     def _note_if_stored(self, obj: Any) -> None:
         """Prepare a warning if an object in a call is one of the user's functions as it was submitted."""
-        if type(obj) is types.FunctionType and obj in stored_functions and _code.is_user_module(obj.__module__):
+        if type(obj) is types.FunctionType and obj in stored_functions and _user_code.is_user_module(obj.__module__):
             problem = (
                 f"the calls contain a copy of `{obj.__qualname__}`, so the retry runs the version that was submitted"
             )

@@ -12,23 +12,19 @@ from __future__ import annotations
 import contextlib
 import functools
 import importlib.util
-import inspect
 import os
 import sys
-import traceback
 import types
 import warnings
-import weakref
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Any
 
-from ...project import _distributions
 from ...project._imports import imports_within
 from .._replica import ABSENT, Key, plain_hash, read_variable
-from . import _code
+from . import _code, _user_code
 from ._digest import HINT_BYTES_MIN, IMMUTABLE, SMALL_BYTES_MAX, Digest, digest
 
 
@@ -200,7 +196,7 @@ def _baseline_digest(value: Any) -> Digest | None:
 
 
 def _is_local_module(name: str) -> bool:
-    return name != _code.SCRIPT and _code.is_user_module(name)
+    return name != _user_code.SCRIPT and _user_code.is_user_module(name)
 
 
 def find(name: str) -> Import:
@@ -244,29 +240,14 @@ def _epoch_without(replaced: Import) -> Epoch:
     return next_epoch
 
 
-class _Loader(SourceFileLoader):
-    def exec_module(self, module: types.ModuleType) -> None:
-        """Run a module's source, and then take its baselines."""
-        source = _read_source(module)
-        before = {name: vars(module)[name] for name in _code.variable_names(module)}
-        super().exec_module(module)
-        record = Import(self.name, module, source)
-        record.forget_reload_leftovers(before)
-        _register(record)
-
-
-class _Finder:
-    """Finds modules as the finders after it do, and gives the local ones a `_Loader`."""
-
-    def find_spec(self, name: str, path: Sequence[str] | None, target: Any = None) -> ModuleSpec | None:
-        for finder in sys.meta_path[sys.meta_path.index(self) + 1 :]:
-            spec = finder.find_spec(name, path, target) if hasattr(finder, "find_spec") else None
-            if spec is not None:
-                _distributions.note_import(name)
-                if type(spec.loader) is SourceFileLoader and _code.is_user_file(name, spec.loader.path):
-                    spec.loader = _Loader(name, spec.loader.path)
-                return spec
-        return None
+def execute_and_record(name: str, module: types.ModuleType, execute: Callable[[types.ModuleType], None]) -> None:
+    """Run a module's source with `execute`, and then take its baselines."""
+    source = _read_source(module)
+    before = {variable: vars(module)[variable] for variable in _code.variable_names(module)}
+    execute(module)
+    record = Import(name, module, source)
+    record.forget_reload_leftovers(before)
+    _register(record)
 
 
 def is_unimported_local(name: str) -> bool:
@@ -276,7 +257,7 @@ def is_unimported_local(name: str) -> bool:
     package = name.rpartition(".")[0]
     if not package:
         spec = PathFinder.find_spec(name)
-    elif _code.is_user_module(package):
+    elif _user_code.is_user_module(package):
         spec = PathFinder.find_spec(name, vars(sys.modules[package]).get("__path__", ()))
     else:
         # Searching the package would import it, so the answer for the package has to do.
@@ -284,7 +265,7 @@ def is_unimported_local(name: str) -> bool:
     if spec is None:
         return False
     paths = spec.submodule_search_locations or [str(spec.origin)]
-    return any(_code.is_user_file(name, path) for path in paths)
+    return any(_user_code.is_user_file(name, path) for path in paths)
 
 
 def may_reach(modules: set[str], imports_dynamically: bool) -> list[Import]:
@@ -299,24 +280,3 @@ def may_reach(modules: set[str], imports_dynamically: bool) -> list[Import]:
     if imports_dynamically or any(map(is_unimported_local, mentioned)):
         return list(epoch.imports.values())
     return records
-
-
-def _add_unobserved(name: str) -> None:
-    if name not in epoch.imports and _code.is_user_module(name):
-        find(name)
-
-
-def observe() -> None:
-    """Take the baselines of the local modules that are imported already, and install a hook for later imports."""
-    frames = [frame for frame, _ in traceback.walk_stack(inspect.currentframe()) if frame.f_code.co_name == "<module>"]
-    being_imported = {frame.f_globals.get("__name__"): frame.f_code for frame in frames}
-    for name, module in list(sys.modules.items()):
-        if type(module) is not types.ModuleType or module is sys.modules[_code.SCRIPT]:
-            continue
-        if name in being_imported:
-            # The module's top level is still running. Take its baselines when that ends and Python frees its code.
-            weakref.finalize(being_imported[name], _add_unobserved, name).atexit = False
-        else:
-            _add_unobserved(name)
-    position = sys.meta_path.index(PathFinder) if PathFinder in sys.meta_path else 0
-    sys.meta_path.insert(position, _Finder())

@@ -30,9 +30,10 @@ from ...files._spool import Spool
 from .. import _replica
 from .._pickling import Packed, Pickler, Snapshot
 from .._replica import ABSENT, Key, OwnerKey, module_of, read_variable
-from . import _code, _imports, _variables
-from ._code import SCRIPT, Uses
+from . import _code, _imports, _user_code, _variables
+from ._code import Uses
 from ._digest import HINT_BYTES_MIN, SMALL_BYTES_MAX, Digest, digest
+from ._user_code import SCRIPT
 from ._variables import Group, Origin, Value
 
 #: How many different functions an executor can alternate between without pickling their small variables again.
@@ -173,7 +174,7 @@ class Tracker:
 def _variables_to_send(target: str | types.ModuleType) -> dict[Key, Any]:
     """Return the variables that one entry of the option `send` names: all data in a module, or a single variable."""
     name = target.__name__ if isinstance(target, types.ModuleType) else str(target)
-    if name != SCRIPT and _code.is_user_module(name):
+    if name != SCRIPT and _user_code.is_user_module(name):
         record = _imports.find(name)
         found = {key: record.current_value(key) for key in record.baselines}
         code_types = (type, types.ModuleType, _code.CachedFunction, *_code.METHOD_TYPES)
@@ -181,7 +182,7 @@ def _variables_to_send(target: str | types.ModuleType) -> dict[Key, Any]:
 
     module, _, variable = name.rpartition(".")
     module = module or SCRIPT
-    if not _code.is_user_module(module) or variable not in vars(sys.modules[module]):
+    if not _user_code.is_user_module(module) or variable not in vars(sys.modules[module]):
         detail = f"`send` names `{name:.100}`, which is not one of your imported modules or variables"
         raise InvalidRequestError(detail, "invalid_request", ['use a name such as "config" or "config.RATE"'])
     return {((module, ""), variable): vars(sys.modules[module])[variable]}

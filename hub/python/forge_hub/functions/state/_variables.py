@@ -24,7 +24,7 @@ from ...project._roots import in_main_project, main_prefixes
 from .. import _replica
 from .._pickling import Packed, Pickler
 from .._replica import Key, OwnerKey
-from . import _code, _imports
+from . import _code, _imports, _user_code
 
 _SINGLETONS = (type, types.ModuleType, types.FunctionType, enum.Enum, logging.Logger)
 _HASH_KEY = os.urandom(32)
@@ -101,13 +101,13 @@ def _is_mutable(obj: Any) -> bool:
 
 
 def _has_user_slots(kind: type) -> bool:
-    return any(vars(base).get("__slots__") and _code.is_user_module(base.__module__) for base in kind.__mro__)
+    return any(vars(base).get("__slots__") and _user_code.is_user_module(base.__module__) for base in kind.__mro__)
 
 
 def class_key(kind: type) -> OwnerKey:
     """Return where a worker finds a class: in a module that it imports, or else in a definition."""
     module = kind.__module__
-    if module != _code.SCRIPT and _imports.find(module).owners.get(kind.__qualname__) is kind:
+    if module != _user_code.SCRIPT and _imports.find(module).owners.get(kind.__qualname__) is kind:
         return module, kind.__qualname__
     definition, _names = define(kind, _imports.epoch)
     return "", definition.version
