@@ -120,7 +120,10 @@ pub fn assign_spot_checks(d: &mut Decider<'_>, is_wanted: impl Fn(JobId) -> bool
         if check.ready_at.is_none() || jobs_with_busy_verifiers.contains(&job) && !check.is_disputed() {
             continue;
         }
-        let unanswered_max = if check.is_required { REQUIRED_UNANSWERED_MAX } else { UNANSWERED_MAX };
+        // Giving up a dispute about a volume harms nobody, because the file is then only read again.
+        let is_about_volume = check.is_disputed() && d.world.jobs[job].is_observed(shard);
+        let unanswered_max =
+            if check.is_required && !is_about_volume { REQUIRED_UNANSWERED_MAX } else { UNANSWERED_MAX };
         // The number of the next attempt, or `None` if the check has had as many as it may.
         let attempt = if check.unanswered() < unanswered_max { check.attempt.checked_add(1) } else { None };
 
