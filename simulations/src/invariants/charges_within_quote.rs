@@ -7,7 +7,7 @@ use super::{Invariant, Observation, ensure};
 use crate::payments::Payments;
 use forge_adapters::Registry;
 use forge_event::{Event, EventIndex, JobId, JobSubmitted, StagePlanned, StagesCompared, Verify};
-use forge_projections::adapter::{Adapters, Plan};
+use forge_projections::adapter::{Adapters, Plan, Reliance};
 use forge_projections::ledger::Price;
 use std::collections::BTreeMap;
 
@@ -39,7 +39,9 @@ impl Quote {
             Some(Verify::Redundant { percent }) => 100 + u128::from(percent),
             Some(Verify::Quorum { agree }) => 100 * u128::from(agree),
         };
-        let percent = if plan.shard_count == 1 && *verify != Some(Verify::None) { percent.max(200) } else { percent };
+        // The quote includes the confirmation of decisive results.
+        let is_decisive = Reliance::of(adapter, spec, &plan).needs_confirmation();
+        let percent = if is_decisive && *verify != Some(Verify::None) { percent.max(200) } else { percent };
         self.stages.insert(e.stage, self.price.of_stage(&adapter.shard_costs(spec, &plan)) * percent / 100);
         self.total = self.total.max(self.stages.values().sum());
     }
