@@ -105,7 +105,7 @@ fn update<K: Ord + Clone, V: Clone + Default + PartialEq>(
     }
 }
 
-/// What everyone with unfinished jobs holds and waits for.
+/// The totals of the running and the waiting shards of everyone with unfinished jobs.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub(crate) struct Claims {
     jobs: CowMap<JobId, JobClaim>,

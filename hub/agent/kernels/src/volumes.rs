@@ -143,7 +143,7 @@ struct VerifiedFiles<'a> {
     volumes: &'a dyn Volumes,
     hashed: Hashed,
     files: Vec<File>,
-    /// Changes if any of the files does.
+    /// A digest of the files' versions, which changes if any file does.
     version: Digest,
     pages: RefCell<Recent<Vec<Hash>>>,
     /// Blocks of which only a part was wanted, because the rest is often read soon after.

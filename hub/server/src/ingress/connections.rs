@@ -405,7 +405,7 @@ pub struct Stream {
     closed: Pin<Box<WaitForCancellationFutureOwned>>,
     /// The last [`Connection::limit_unsent`] that has been applied.
     unsent_bytes_max: u32,
-    /// What has been written since the last [`Connection::note_progress`].
+    /// The bytes that have been written since the last [`Connection::note_progress`].
     written_bytes: usize,
     connection: Arc<Connection>,
 }

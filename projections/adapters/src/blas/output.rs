@@ -62,7 +62,7 @@ pub fn check_on_hub(
     Ok((findings, wrong))
 }
 
-/// What a check stage checks.
+/// The subject of a stage that checks the output.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum Subject {
     Product(ProductCheck),

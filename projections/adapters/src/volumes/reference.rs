@@ -11,7 +11,7 @@ use forge_tasks::command::is_volume_name;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// What every reference starts with.
+/// The text with which every reference starts.
 pub const PREFIX: &str = "volume:";
 /// Maximum length of the path within a volume.
 const PATH_BYTES_MAX: usize = 1024;

@@ -29,7 +29,7 @@ const LINE: usize = 8;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Region {
     All,
-    /// Those on and below the diagonal.
+    /// The entries on and below the diagonal.
     Lower,
     Upper,
 }

@@ -23,7 +23,7 @@ pub struct Lanczos {
     pub order: usize,
     /// The residual at which an eigenpair has converged, as a fraction of its eigenvalue.
     pub tolerance: f64,
-    /// What all products are divided by, so that their squares neither overflow nor underflow. It is 0 at first.
+    /// The divisor of all products, so that their squares neither overflow nor underflow. It is 0 at first.
     pub scale: f64,
     pub basis: Vec<f64>,
     /// The lower triangle of G within the basis.
