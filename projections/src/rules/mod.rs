@@ -87,7 +87,7 @@ use forge_event::{
 ///
 /// A replay derives each decision again and compares it byte for byte. So raise this with any change to `admit` or
 /// `decide`. Folding ignores it: a change to `apply` or to the state needs a new cluster format.
-pub const RULES_VERSION: RulesVersion = RulesVersion(49);
+pub const RULES_VERSION: RulesVersion = RulesVersion(50);
 
 /// Checks that this build has a job's version of its kind. Before an upgrade is complete, a later version will do.
 fn require_adapter(world: &World, job: JobId, e: &JobSubmitted, adapters: &dyn Adapters) -> Result<(), Incompatible> {

@@ -197,9 +197,9 @@ impl SpotChecks {
         !self.disputes.is_empty()
     }
 
-    /// Returns whether an agent has a result in an open check whose results differ.
-    pub(crate) fn is_party(&self, agent: AgentId) -> bool {
-        self.disputes.of(agent).next().is_some()
+    /// Returns the shards of the open checks whose results differ, and in which an agent has a result.
+    pub(crate) fn disputes_of(&self, agent: AgentId) -> impl Iterator<Item = (JobId, ShardIndex)> {
+        self.disputes.of(agent).copied()
     }
 
     /// Returns the checks with differing results that have been closed in this batch.

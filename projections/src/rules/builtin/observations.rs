@@ -17,14 +17,16 @@ use crate::verification::SpotCheck;
 use crate::world::World;
 use forge_event::{AbandonReason, AttemptNumber, Diagnostic, Failure, FailureCode, LeaseId, Runs, SpotCheckAbandoned};
 
-/// A job fails if a disputed observation came from this attempt or a later one.
+/// A job fails if a disputed observation came from this attempt or a later one, unless its agent was outvoted. Such an
+/// agent is kept from the job, so that cannot happen again and again.
 const LAST_ATTEMPT: AttemptNumber = 4;
 
 /// Gives up an observation that has not won its dispute, so that it is made again or its job fails.
 pub(super) fn discard(d: &mut Decider<'_>, check: &SpotCheck) {
     let LeaseId { job, shard, attempt } = check.result.lease;
+    let fails_job = attempt >= LAST_ATTEMPT && !is_outvoted(&d.world, check);
     d.emit(SpotCheckAbandoned { job, shards: Runs::one(shard), reason: AbandonReason::Unanswered });
-    if attempt >= LAST_ATTEMPT {
+    if fails_job {
         let text = "agents keep finding different contents in an input file on a volume".into();
         let last = Diagnostic { code: FailureCode::VolumeFileChanged, text };
         fail(d, job, Failure::Permanent { shard, attempts: attempt, last });
@@ -34,9 +36,13 @@ pub(super) fn discard(d: &mut Decider<'_>, check: &SpotCheck) {
 /// Keeps the shards of a job's stages so far from the agent whose observation is being discarded, if others agree on another one.
 pub(super) fn note_outvoted(world: &mut World, check: &SpotCheck) {
     let LeaseId { job, shard, .. } = check.result.lease;
-    let has_lost = || prevailing_result(world, check).is_some_and(|digest| digest != check.result.digest);
-    if world.jobs[job].is_observed(shard) && has_lost() {
+    if world.jobs[job].is_observed(shard) && is_outvoted(world, check) {
         world.jobs.set_excluded(job, check.result.agent, true);
         world.scheduler.refresh_queue(job, &world.jobs[job]);
     }
+}
+
+/// Returns whether other agents agree on something else than the observation that is being checked.
+fn is_outvoted(world: &World, check: &SpotCheck) -> bool {
+    prevailing_result(world, check).is_some_and(|digest| digest != check.result.digest)
 }

@@ -18,12 +18,17 @@ use forge_event::{AgentId, AgentQuarantined, JobId, TrustReason};
 /// a fleet also has the agents to prove a result wrong, which recalls finished jobs.
 const FEW_AGENTS_MAX: usize = 64;
 
+/// Returns whether an agent is a party to a dispute that may prove it wrong. A dispute about an
+/// [observation](super::observations) cannot.
+pub(super) fn is_party(world: &World, agent: AgentId) -> bool {
+    world.verification.spot_checks().disputes_of(agent).any(|(job, shard)| !world.jobs[job].is_observed(shard))
+}
+
 /// Returns whether a job that has all of its results waits for a dispute, because a party to it has unchecked results
 /// in the job.
 pub fn holds_back(world: &World, id: JobId) -> bool {
     let job = &world.jobs[id];
-    let checks = world.verification.spot_checks();
-    if !checks.has_disputes() || job.has_next_stage() || world.has_earlier_format() {
+    if !world.verification.spot_checks().has_disputes() || job.has_next_stage() || world.has_earlier_format() {
         return false;
     }
     let mut agents = BTreeSet::new();
@@ -35,7 +40,7 @@ pub fn holds_back(world: &World, id: JobId) -> bool {
             }
         }
     }
-    agents.into_iter().any(|agent| checks.is_party(agent) && !world.agents.is_anchor(agent))
+    agents.into_iter().any(|agent| is_party(world, agent) && !world.agents.is_anchor(agent))
 }
 
 /// Returns the unfinished jobs of built-in kinds that are in `state`, and have no result document.

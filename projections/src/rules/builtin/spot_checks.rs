@@ -142,7 +142,7 @@ pub fn answered(world: &mut World, answer: SignedResult) {
         // are not counted again.
         world.jobs.count_wrong_results(job, 1);
     }
-    if was_awaited && world.verification.spot_checks().is_party(answer.agent) {
+    if was_awaited && open_disputes::is_party(world, answer.agent) {
         open_disputes::hold_jobs(world);
     }
 }

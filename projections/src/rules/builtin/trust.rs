@@ -8,7 +8,7 @@
 //! Failures alone do not quarantine an agent, because the shard may be at fault. Instead, a failed shard becomes a
 //! *rerun*, and the agent is blamed if the shard then succeeds elsewhere.
 
-use super::spot_checks;
+use super::{open_disputes, spot_checks};
 use crate::agents::{Agent, Lost};
 use crate::rules::base::decider::Decider;
 use crate::scheduler::EndedLease;
@@ -129,7 +129,7 @@ pub(super) fn promote(d: &mut Decider<'_>, agent: AgentId) {
     let Reputation { trust_level, confirmed_in_row, is_suspended, .. } = verification.trust()[agent];
     let to = match trust_level {
         // The dispute may yet be lost.
-        _ if verification.spot_checks().is_party(agent) => return,
+        _ if open_disputes::is_party(&d.world, agent) => return,
         TrustLevel::Probation if confirmed_in_row >= verification.setting(TrustedAfter) => TrustLevel::Trusted,
         TrustLevel::Quarantined if is_suspended || verification.trust()[agent].is_held() => return,
         TrustLevel::Quarantined if confirmed_in_row >= verification.setting(ReleasedAfter) => TrustLevel::Probation,
