@@ -8,6 +8,7 @@
 //!
 //! * If X wins, it is confirmed. B cannot fail the job by itself.
 //! * If Y wins, A's results are recalled, and other agents compute them again. So A cannot fail the job either.
+//!   If B is an anchor, Y wins at once.
 //! * If neither wins, the file is hashed again. When that keeps happening, the job fails.
 
 use super::verdicts::prevailing_result;

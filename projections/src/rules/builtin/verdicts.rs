@@ -128,6 +128,13 @@ fn verdict(world: &World, check: &SpotCheck) -> Verdict {
     if let Some((correct, _)) = votes.iter().find(|(_, voters)| voters.len() >= agreeing_min && has_anchor(voters)) {
         return Verdict::Settled { correct: *correct, evidence: Evidence::Proof };
     }
+    // An observation that an anchor contradicts is only made again, which needs no proof.
+    if world.jobs[check.result.lease.job].is_observed(check.result.lease.shard)
+        && !has_anchor(&votes[&check.result.digest])
+        && let Some((correct, _)) = votes.iter().find(|(_, voters)| has_anchor(voters))
+    {
+        return Verdict::Settled { correct: *correct, evidence: Evidence::Suspicion };
+    }
     // Keep the check open while an anchor's result awaits support, or an anchor could still be asked.
     let eligibility = Eligibility::of(world, check);
     if votes.values().any(has_anchor) || world.agents.anchors().any(|id| eligibility.allows(id)) {
