@@ -5,16 +5,24 @@ use forge_event::{
     AgentDrained, AgentId, AgentLost, AttemptNumber, Class, Digest, Event, EventIndex, JobId, ProviderId, Requirements,
     ShardIndex, StagesCompared, Verify,
 };
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]
 pub struct DecisiveResultsAreConfirmed {
     /// Each agent's provider, or `None` for an anchor.
     providers: BTreeMap<AgentId, Option<ProviderId>>,
-    /// The anchors that take work, with the events that started their sessions.
-    anchors: BTreeMap<AgentId, EventIndex>,
-    /// For each verified job that any agent can run, the shards that are alone in their stages.
+    /// The anchors that take work.
+    anchors: BTreeMap<AgentId, Anchor>,
+    /// For each verified job without requirements, the shards that are alone in their stages.
     jobs: BTreeMap<JobId, BTreeMap<ShardIndex, Decisive>>,
+    /// Those of the jobs that only an agent with volumes can run.
+    on_volumes: BTreeSet<JobId>,
+}
+
+struct Anchor {
+    /// The event that started its session.
+    joined: EventIndex,
+    has_volumes: bool,
 }
 
 #[derive(Default)]
@@ -42,7 +50,10 @@ impl DecisiveResultsAreConfirmed {
             (Event::AgentEnrolled(e), _) => {
                 self.providers.insert(AgentId::from_event(index), if e.anchor { None } else { Some(e.provider) });
             }
-            (Event::AgentJoined(e), _) if self.providers[&e.agent].is_none() => _ = self.anchors.insert(e.agent, index),
+            (Event::AgentJoined(e), _) if self.providers[&e.agent].is_none() => {
+                let has_volumes = !e.capabilities.commands.volumes.is_empty();
+                self.anchors.insert(e.agent, Anchor { joined: index, has_volumes });
+            }
             (Event::AgentLost(AgentLost { agent, .. }) | Event::AgentDrained(AgentDrained { agent, .. }), _) => {
                 _ = self.anchors.remove(agent)
             }
@@ -53,6 +64,9 @@ impl DecisiveResultsAreConfirmed {
                     && !forge_tasks::has_tasks(&e.kind) =>
             {
                 self.jobs.insert(JobId::from_event(index), BTreeMap::new());
+                if str::from_utf8(&e.spec).is_ok_and(|spec| spec.contains("\"volume:")) {
+                    self.on_volumes.insert(JobId::from_event(index));
+                }
             }
             (Event::StagePlanned(e), Some(shards)) => {
                 if e.shards.count() == 1 {
@@ -83,7 +97,8 @@ impl DecisiveResultsAreConfirmed {
     }
 
     fn check(&self, job: JobId) -> Result<(), String> {
-        let has_anchor = self.anchors.values().any(|joined| joined.0 < job.0);
+        let can_run = |anchor: &Anchor| anchor.has_volumes || !self.on_volumes.contains(&job);
+        let has_anchor = self.anchors.values().any(|anchor| anchor.joined.0 < job.0 && can_run(anchor));
         if !has_anchor {
             return Ok(());
         }
