@@ -3,8 +3,8 @@
     FORGE=target/release/forge python simulations/benches/scaling.py [--history] [PART ...]
 
 The large hub has ten times the jobs, tasks, agents, accounts and history. There, a page or a single item may cost twice
-as much, and a whole listing 12 times. With --history, the hubs differ only in having 1,000 and 20,000 retired jobs, and
-a single read may cost 1.5 times as much.
+as much, and a whole listing 12 times. With --history, the hubs have 1,000 and 20,000 retired jobs and little else. Only
+reads and an idle minute are then timed, and may cost 1.5 times as much.
 
 Requests alternate between the hubs. This prints each case's median CPU times and their ratio as NDJSON, with the worst
 first. "first_cpu_ms" is that of the first run, which may have to fill a cache. It fails if a ratio exceeds its limit
@@ -33,8 +33,8 @@ from scale.node import Node
 SCALE = float(os.environ.get("SCALE", "1"))
 #: Every listing of the small hub fills at least one page.
 SMALL = Size(retired_jobs=1000, waiting_jobs=1000, tasks=1000, agents=110, accounts=110)
-#: The writes remove agents, so there must be some even in a smoke test.
-AGENTS_MIN = 20
+#: The lower bound on each of those counts in a smoke test, whose writes still need agents to remove.
+COUNT_MIN = 20
 RATIO_MAX = 2
 HISTORY_RATIO_MAX = 1.5
 #: The limit for a whole listing, as a multiple of the ratio of the hubs' sizes.
@@ -115,14 +115,17 @@ def main() -> None:
     parser.add_argument("--history", action="store_true", help="vary only the number of retired jobs")
     parser.add_argument("parts", nargs="*", metavar="PART", help=f"some of {', '.join(PARTS)}")
     options = parser.parse_args()
-    if not set(options.parts) <= set(PARTS):
-        parser.error(f"the parts are {', '.join(PARTS)}")
+    parts = ["idle", "reads"] if options.history else PARTS
+    if not set(options.parts) <= set(parts):
+        parser.error(f"the parts are {', '.join(parts)}")
 
-    small = Size(*(max(math.ceil(count * SCALE), AGENTS_MIN) for count in astuple(SMALL)))
+    small = Size(*(max(math.ceil(count * SCALE), COUNT_MIN) for count in astuple(SMALL)))
     if options.history:
         factor, ratio_max = 20, HISTORY_RATIO_MAX
+        # Anything else would add the same cost to both hubs, and so hide the growth.
+        small = Size(small.retired_jobs, waiting_jobs=0, tasks=2, agents=0, accounts=0)
         large = replace(small, retired_jobs=factor * small.retired_jobs)
-        whole = {"GET /v1/backup", "GET /v1/log/export", "forge jobs --all", "hub.jobs(limit=None)"}
+        whole = {"GET /v1/backup", "GET /v1/log/export"}
     else:
         factor, ratio_max = 10, RATIO_MAX
         large = Size(*(factor * count for count in astuple(small)))
@@ -133,13 +136,13 @@ def main() -> None:
         nodes = [Node(first), Node(second)]
         for node, size in zip(nodes, [small, large], strict=True):
             contents.fill(node, size)
-        for part in options.parts or PARTS:
+        for part in options.parts or parts:
             measure(nodes, part)
 
     rows = [row(nodes, case, WHOLE_RATIO_MAX * factor if case in whole else ratio_max) for case in nodes[0].costs]
     for figures in sorted(rows, key=lambda figures: figures["ratio_max"] / figures["ratio"]):
         print(json.dumps(figures))
-    if not options.parts and (overlooked := overlooked_operations(nodes[0].costs)):
+    if not (options.parts or options.history) and (overlooked := overlooked_operations(nodes[0].costs)):
         sys.exit(f"each operation must be either measured or exempt: {', '.join(sorted(overlooked))}")
     too_costly = [each["case"] for each in rows if each["ratio"] > each["ratio_max"] and "exception" not in each]
     if too_costly and SCALE >= 1:
