@@ -7,9 +7,9 @@ as much, and a whole listing 12 times. With --history, the hubs have 1,000 and 2
 reads and an idle minute are then timed, and may cost 1.5 times as much.
 
 Requests alternate between the hubs. This prints each case's median CPU times and their ratio as NDJSON, with the worst
-first. "first_cpu_ms" is that of the first run, which may have to fill a cache. It fails if a ratio exceeds its limit
-without a listed reason, or if it overlooks an operation of openapi.json. `forge-benches` runs the agents, and must be
-beside `forge` or at $BENCHES. SCALE=0.05 shrinks the run for a smoke test, whose ratios are not checked.
+first. "first_cpu_ms" is that of the first run, which may have to fill a cache. It fails if a ratio exceeds its limit,
+or if it overlooks an operation of openapi.json. `forge-benches` runs the agents, and must be beside `forge` or at
+$BENCHES. SCALE=0.05 shrinks the run for a smoke test, whose ratios are not checked.
 """
 
 import argparse
@@ -77,7 +77,7 @@ def measure(nodes: list[Node], part: str) -> None:
         with nodes[0].timing("idle"), nodes[1].timing("idle"):
             time.sleep(IDLE_S)
     elif part == "reads":
-        for request in both_ages([*reads.READS, *reads.WHOLE_READS, *reads.EXCEPTIONS]):
+        for request in both_ages([*reads.READS, *reads.WHOLE_READS, *reads.HISTORY_EXCEPTIONS]):
             in_turns(nodes, lambda node: node.timed(request), SAMPLING_S)  # noqa: B023  It is called at once.
     else:
         for work in writes.WRITES if part == "writes" else [clients.commands, clients.python]:
@@ -96,7 +96,7 @@ def overlooked_operations(cases: Iterable[str]) -> set[str]:
     return set(operations.values()) ^ set(NOT_MEASURED)
 
 
-def row(nodes: list[Node], case: str, ratio_max: float) -> dict[str, Any]:
+def row(nodes: list[Node], case: str, ratio_max: float, exceptions: dict[str, str]) -> dict[str, Any]:
     small, large = (statistics.median(node.costs[case]) for node in nodes)
     figures = {
         "bench": "scaling",
@@ -106,7 +106,7 @@ def row(nodes: list[Node], case: str, ratio_max: float) -> dict[str, Any]:
         "cpu_ms": [round(small, 3), round(large, 3)],
         "first_cpu_ms": [round(node.costs[case][0], 3) for node in nodes],
     }
-    reasons = [reason for path, reason in reads.EXCEPTIONS.items() if case in both_ages([path])]
+    reasons = [reason for path, reason in exceptions.items() if case in both_ages([path])]
     return figures | {"exception": reasons[0]} if reasons else figures
 
 
@@ -139,7 +139,9 @@ def main() -> None:
         for part in options.parts or parts:
             measure(nodes, part)
 
-    rows = [row(nodes, case, WHOLE_RATIO_MAX * factor if case in whole else ratio_max) for case in nodes[0].costs]
+    limits = {case: WHOLE_RATIO_MAX * factor if case in whole else ratio_max for case in nodes[0].costs}
+    exceptions = reads.HISTORY_EXCEPTIONS if options.history else {}
+    rows = [row(nodes, case, limit, exceptions) for case, limit in limits.items()]
     for figures in sorted(rows, key=lambda figures: figures["ratio_max"] / figures["ratio"]):
         print(json.dumps(figures))
     if not (options.parts or options.history) and (overlooked := overlooked_operations(nodes[0].costs)):

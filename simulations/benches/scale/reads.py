@@ -1,4 +1,4 @@
-"""The requests that only read, and the reasons why some may cost more on a larger hub.
+"""The requests that only read, and the reasons why some may cost more with a longer history.
 
 A read with `AGE` is measured twice: for the `old` jobs, which precede the history, and the `recent` ones, which follow
 it. `contents.py` gives the placeholders their values.
@@ -137,8 +137,11 @@ READS = [
     "/v1/verification",
 ]
 
-#: The reads that return or cover everything of some sort.
+#: The reads that return or add up a whole collection, such as all agents or all values of a job.
 WHOLE_READS = [
+    "/v1/blobs/usage",
+    "/v1/state/digest",
+    "/v1/jobs/summary?owner=self&label.team=team-1",
     "/v1/agents/summary",
     "/v1/jobs/summary",
     "/v1/jobs/summary?owner=self",
@@ -154,8 +157,8 @@ WHOLE_READS = [
 WHOLE_SEGMENTS = "the log's index selects whole segments of 65,536 events, and the smaller history does not fill one"
 NO_INDEX = "parts of texts have no index, so a page of rare matches reads up to 10,000 jobs"
 
-#: Reads that are measured, but whose ratio is not checked.
-EXCEPTIONS = {
+#: Further reads. With --history, their ratio is reported but not checked.
+HISTORY_EXCEPTIONS = {
     "/v1/blobs/usage": "ranks all jobs that hold files, in memory; an index by size would cost every upload",
     "/v1/state/digest": "covers the whole state, which includes the files and idempotency keys of retired jobs",
     "/v1/events?subject={old[job]}": WHOLE_SEGMENTS,
