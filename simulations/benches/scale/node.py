@@ -6,6 +6,7 @@ import json
 import re
 import ssl
 import threading
+import time
 import uuid
 from collections import defaultdict
 from collections.abc import Callable, Iterator
@@ -16,6 +17,7 @@ import rig
 from cluster import WAIT_SECONDS_MAX, Cluster
 
 SETTINGS = "[limits]\nrequests_per_key = 1000000\nrequests_per_project = 1000000\n"
+JOB_SECONDS_MAX = 600
 #: The region of the one agent that runs commands and calls.
 REGION = "home"
 
@@ -69,8 +71,9 @@ class Node:
 
     def wait(self, job: str, state: str = "succeeded") -> Any:
         """Returns a job once it has ended, which must be in `state`."""
+        deadline = time.monotonic() + JOB_SECONDS_MAX
         while (shown := self.get(f"/v1/jobs/{job}?wait=60s"))["state"] not in ("succeeded", "failed", "cancelled"):
-            pass
+            assert time.monotonic() < deadline, shown
         assert shown["state"] == state, shown
         return shown
 
