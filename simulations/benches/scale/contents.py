@@ -142,7 +142,7 @@ def _add_agents(node: Node, count: int) -> None:
     )
     node.cluster.processes["fleet"] = process
     assert process.stdin and process.stdout
-    # It prints a line when the agents have enrolled, and another when they have started, for which it awaits a line.
+    # The process prints a line once the agents have enrolled. It then waits for a line, starts them, and prints again.
     process.stdout.readline()
     process.stdin.write(b"\n")
     process.stdin.flush()

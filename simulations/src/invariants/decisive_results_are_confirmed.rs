@@ -15,12 +15,12 @@ pub struct DecisiveResultsAreConfirmed {
     anchors: BTreeMap<AgentId, Anchor>,
     /// For each verified job without requirements, the shards that are alone in their stages.
     jobs: BTreeMap<JobId, BTreeMap<ShardIndex, Decisive>>,
-    /// Those of the jobs that only an agent with volumes can run.
+    /// The jobs that read a volume. An anchor without volumes cannot confirm their results.
     on_volumes: BTreeSet<JobId>,
 }
 
 struct Anchor {
-    /// The event that started its session.
+    /// The event that started the anchor's session.
     joined: EventIndex,
     has_volumes: bool,
 }

@@ -18,8 +18,8 @@ use crate::verification::SpotCheck;
 use crate::world::World;
 use forge_event::{AbandonReason, AttemptNumber, Diagnostic, Failure, FailureCode, LeaseId, Runs, SpotCheckAbandoned};
 
-/// A job fails if a disputed observation came from this attempt or a later one, unless its agent was outvoted. Such an
-/// agent is kept from the job, so that cannot happen again and again.
+/// A job fails if a disputed observation came from this attempt or a later one, unless its agent was outvoted. An
+/// outvoted agent gets no more of the job's shards, so the number of agents bounds those further attempts.
 const LAST_ATTEMPT: AttemptNumber = 4;
 
 /// Gives up an observation that has not won its dispute, so that it is made again or its job fails.

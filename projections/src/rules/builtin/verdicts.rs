@@ -13,6 +13,7 @@
 //! | All are equal, and a quorum of them is from agents that are still credible | Confirmed |
 //! | All are equal, but there are too few | Open: another agent is asked |
 //! | They differ, and a quorum that includes an anchor agrees | Settled, with proof |
+//! | They differ about a file on a volume, and an anchor contradicts the checked result | Settled, and nobody is blamed |
 //! | They differ, and an anchor has answered or could still be asked | Open |
 //! | They differ, and a quorum agrees and leads by two votes | Settled. That is proof only if the cluster has no anchors, and three providers agree |
 //! | Anything else | Open |
